@@ -14,8 +14,10 @@ use quorate_coord::{
             AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest, AuthenticateRequest,
             CompactionRequest, HashKvRequest, HashRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
             MemberListRequest, MemberRemoveRequest, PutRequest, RangeRequest, SnapshotRequest, StatusRequest,
-            auth_client::AuthClient, lease_client::LeaseClient, watch_request::RequestUnion,
+            WatchRequest, auth_client::AuthClient, lease_client::LeaseClient, watch_client::WatchClient,
+            watch_request::RequestUnion,
         },
+        v3electionpb::{LeaderRequest, election_client::ElectionClient},
     },
 };
 use quorate_core::NodeId;
@@ -101,6 +103,43 @@ async fn a_batch_of_keepalives_is_answered_up_to_the_first_forbidden_lease() {
     let mut responses = leases.lease_keep_alive(with(&alice, requests)).await.unwrap().into_inner();
     assert_eq!(responses.message().await.unwrap().map(|renewed| (renewed.id, renewed.ttl)), Some((1, 600)));
     is(responses.message().await, DENIED);
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn open_watches_and_observers_end_when_their_permission_does() {
+    let served = alone().await;
+    let (mut auth, mut kv) = (served.auth().await, served.kv().await);
+    let watch = async |token: &str| {
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(on("a/1", ""))) };
+        let requests = with(token, tokio_stream::once(create));
+        let mut responses =
+            WatchClient::new(served.channel().await).watch(requests).await.unwrap().into_inner();
+        assert!(!within(responses.message()).await.unwrap().unwrap().canceled);
+        responses
+    };
+    let mut anonymous = watch("").await;
+    enable(&served).await;
+    let alice = login(&mut auth, "alice", "alice").await.unwrap();
+    let root = login(&mut auth, "root", "root").await.unwrap();
+    let mut permitted = watch(&alice).await;
+    let mut elections = ElectionClient::new(served.channel().await);
+    let mut leaders =
+        elections.observe(with(&alice, LeaderRequest { name: "a".into() })).await.unwrap().into_inner();
+
+    for value in ["1", "2"] {
+        auth.role_add(with(&root, AuthRoleAddRequest { name: value.into() })).await.unwrap();
+        kv.put(with(&root, put("a/1", value))).await.unwrap();
+        assert_eq!(within(permitted.message()).await.unwrap().unwrap().events.len(), 1);
+        assert_eq!(within(leaders.message()).await.unwrap().unwrap().kv.unwrap().value, value);
+    }
+    let changed = (Code::Unavailable, "quorate: permissions have changed; open the watches again");
+    is(within(anonymous.message()).await, changed);
+
+    auth.role_delete(with(&root, AuthRoleDeleteRequest { role: "a".into() })).await.unwrap();
+    kv.put(with(&root, put("a/1", "private"))).await.unwrap();
+    is(within(permitted.message()).await, changed);
+    is(within(leaders.message()).await, DENIED);
     served.stop().await;
 }
 

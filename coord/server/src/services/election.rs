@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_coord_api::end_of_prefix;
-use quorate_coord_api::pb::{
-    etcdserverpb::PutRequest,
-    mvccpb::{KeyValue, event::EventType},
-    v3electionpb::{
-        CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
-        ProclaimResponse, ResignRequest, ResignResponse, election_server::Election,
+use quorate_coord_api::{
+    end_of_prefix,
+    pb::{
+        etcdserverpb::PutRequest,
+        mvccpb::{KeyValue, event::EventType},
+        v3electionpb::{
+            CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+            ProclaimResponse, ResignRequest, ResignResponse, election_server::Election,
+        },
     },
 };
 use tokio::sync::mpsc;
@@ -89,6 +91,7 @@ impl Election for Context {
         let (out, responses) = mpsc::channel(1);
         tokio::spawn(async move {
             tokio::select! {
+                biased;
                 () = out.closed() => {}
                 status = over => { let _gone = out.send((Err(status), None)).await; }
                 failed = context.send_leaders(&caller, &prefix, &out) => if let Err(status) = failed {
@@ -127,7 +130,7 @@ impl Context {
 
     /// Sends each leader and each of its proclamations, in order, until the client disconnects.
     async fn send_leaders(&self, caller: &Caller, prefix: &Bytes, out: &Out) -> Result<(), Status> {
-        let mut last_sent = 0;
+        let (mut last_sent, mut permitted_at) = (0, 0);
         loop {
             let found = self.first(caller, prefix).await?;
             let revision = found.header.map_or(0, |header| header.revision);
@@ -146,6 +149,11 @@ impl Context {
             }
             let mut follower = self.watches.follow(&key, &Bytes::new(), next).await;
             'leads: while let Some(events) = follower.next().await {
+                let permissions = self.watches.permissions_revision();
+                if permissions > permitted_at {
+                    self.first(caller, prefix).await?;
+                    permitted_at = permissions;
+                }
                 for event in events {
                     let Some(kv) = event.kv.as_ref() else { continue };
                     if event.r#type() == EventType::Delete {

@@ -23,6 +23,7 @@ use tokio::{sync::mpsc, time::sleep};
 
 use super::{
     index::{Index, Scope},
+    permissions_revision,
     queue::{BYTES, Matches, Notification, NotificationQueue},
 };
 
@@ -43,6 +44,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) struct Dispatcher {
     sender: mpsc::Sender<Request>,
     watches: Arc<AtomicU64>,
+    /// The [`permissions_revision`] of the latest round. It is set before the round's notifications are queued.
+    pub(super) permissions: Arc<AtomicU64>,
 }
 
 /// A watch to register.
@@ -68,8 +71,10 @@ impl Dispatcher {
     /// Spawns the dispatcher task.
     pub(crate) fn start(node: Node<Machine>) -> Self {
         let (sender, receiver) = mpsc::channel(MAX_QUEUED);
-        tokio::spawn(Task::new(node, receiver).run());
-        Self { sender, watches: Arc::default() }
+        let task = Task::new(node, receiver);
+        let permissions = task.permissions.clone();
+        tokio::spawn(task.run());
+        Self { sender, watches: Arc::default(), permissions }
     }
 
     /// Allocates a unique watch number.
@@ -109,7 +114,7 @@ impl Dispatcher {
 struct Task {
     node: Node<Machine>,
     receiver: mpsc::Receiver<Request>,
-    watches: HashMap<u64, Registered>,
+    watches: BTreeMap<u64, Registered>,
     index: Index,
     /// The latest revision dispatched to all watches except those in `joining`.
     dispatched: i64,
@@ -117,6 +122,7 @@ struct Task {
     joining: BTreeSet<u64>,
     /// Streams that have requested a progress notification.
     progress_waiters: Vec<NotificationQueue>,
+    permissions: Arc<AtomicU64>,
 }
 
 /// A registered watch.
@@ -131,6 +137,7 @@ struct Registered {
 struct State {
     revision: i64,
     compacted: i64,
+    permissions: u64,
     recent_from: i64,
     recent: Option<Recent>,
 }
@@ -140,11 +147,12 @@ impl Task {
         Self {
             node,
             receiver,
-            watches: HashMap::new(),
+            watches: BTreeMap::new(),
             index: Index::default(),
             dispatched: 0,
             joining: BTreeSet::new(),
             progress_waiters: Vec::new(),
+            permissions: Arc::default(),
         }
     }
 
@@ -152,6 +160,7 @@ impl Task {
         let mut progress = self.node.progress();
         loop {
             tokio::select! {
+                biased;
                 request = self.receiver.recv() => match request {
                     Some(request) => self.take(request),
                     None => return,
@@ -199,6 +208,7 @@ impl Task {
             State {
                 revision: machine.revision(),
                 compacted: machine.compacted(),
+                permissions: permissions_revision(machine),
                 recent_from: machine.recent_from(),
                 recent: machine.recent(from.max(machine.recent_from()).min(newest), ROUND),
             }
@@ -212,6 +222,7 @@ impl Task {
                 return false;
             }
         };
+        self.permissions.store(state.permissions, Relaxed);
         if others.is_some_and(|next| next < state.recent_from) {
             self.rejoin_all(state.recent_from);
         }
@@ -322,14 +333,17 @@ impl Task {
         watches: BTreeMap<u64, Vec<Range<u32>>>,
         after: i64,
     ) {
-        let mut streams: HashMap<usize, (NotificationQueue, Matches)> = HashMap::new();
+        let mut streams: Vec<(NotificationQueue, Matches)> = Vec::new();
+        let mut positions = HashMap::new();
         for (number, matches) in watches {
             let Some(watch) = self.watches.get(&number) else { continue };
-            let (_, all) =
-                streams.entry(watch.queue.id()).or_insert_with(|| (watch.queue.clone(), Vec::new()));
-            all.push((number, matches));
+            let position = *positions.entry(watch.queue.id()).or_insert_with(|| {
+                streams.push((watch.queue.clone(), Vec::new()));
+                streams.len() - 1
+            });
+            streams[position].1.push((number, matches));
         }
-        for (queue, matches) in streams.into_values() {
+        for (queue, matches) in streams {
             let runs: usize = matches.iter().map(|(_, runs)| runs.len()).sum();
             let bytes = bytes + runs * RUN;
             if queue.has_room(bytes) {
@@ -355,16 +369,13 @@ fn event_bytes(event: &Event) -> usize {
 #[cfg(test)]
 mod tests {
     use quorate_coord_api::pb::mvccpb::KeyValue;
-    use quorate_core::{Membership, NodeId};
-    use quorate_runtime_tokio::MemoryStore;
 
     use super::*;
 
     /// Every second revision changes a key that all watches of a stream cover, and the client reads nothing.
     #[tokio::test]
     async fn a_streams_queue_is_bounded_in_bytes_with_many_watches() {
-        let store = MemoryStore::new(Membership::of_voters([NodeId(1)]));
-        let node = Node::builder(NodeId(1)).store(store).start(Machine::new()).await.unwrap();
+        let node = crate::context::lone_node(Machine::new()).await;
         let (mut task, queue) = (Task::new(node.clone(), mpsc::channel(1).1), NotificationQueue::default());
         let watches = 10_000;
         for number in 0..watches {

@@ -3,15 +3,18 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_coord_api::pb::mvccpb::Event;
+use quorate_coord_api::{
+    pb::mvccpb::Event,
+    support::system::{block_on, spawn_blocking},
+};
 use quorate_coord_machine::{KvError, Machine};
 use quorate_runtime_tokio::{Node, ReadError};
 use tokio::{
-    runtime::Handle,
     sync::{Semaphore, mpsc},
-    task::spawn_blocking,
     time::Instant,
 };
+
+use super::permissions_revision;
 
 /// How many catch-up reads a node runs at once. Each scans all keys of a watch and pins an old state.
 pub(super) const READERS: usize = 2;
@@ -36,29 +39,31 @@ pub(super) enum Part {
 
 /// Reads the changes to a key range from revision `next`. Stops at the current revision, or earlier if the
 /// client is slow. The caller must request whatever follows the last part.
+///
+/// Also returns the [`permissions_revision`] of the state that it reads.
 pub(super) async fn read(
     node: &Node<Machine>,
     readers: &Arc<Semaphore>,
     (key, range_end): (Bytes, Bytes),
     next: i64,
-) -> Result<mpsc::Receiver<Part>, ReadError> {
+) -> Result<(u64, mpsc::Receiver<Part>), ReadError> {
     // The semaphore is never closed.
     let permit = readers.clone().acquire_owned().await.ok();
     let machine = node.read_stale(Machine::clone).await?;
+    let permissions = permissions_revision(&machine);
     let (parts, received) = mpsc::channel(MAX_QUEUED);
-    let runtime = Handle::current();
     spawn_blocking(move || {
         let mut remaining = MAX_WAIT;
         let send = |part| {
             let began = Instant::now();
-            let sent = runtime.block_on(parts.send_timeout(part, remaining)).is_ok();
+            let sent = matches!(block_on(parts.send_timeout(part, remaining)), Some(Ok(())));
             remaining = remaining.saturating_sub(began.elapsed());
             sent
         };
         scan(&machine, &key, &range_end, next, send);
         drop(permit);
     });
-    Ok(received)
+    Ok((permissions, received))
 }
 
 /// Passes the history to `send` in parts, until `send` returns `false`.

@@ -14,7 +14,7 @@ mod queue;
 mod respond;
 mod session;
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use futures_util::{
     StreamExt as _, TryStreamExt as _,
@@ -62,7 +62,17 @@ pub(crate) struct Watches {
     pub(crate) response_budget: ResponseBudget,
 }
 
+/// Returns a number that rises whenever a permission may have been lost, or 0 while everything is permitted.
+const fn permissions_revision(machine: &Machine) -> u64 {
+    if machine.auth_enabled() { machine.auth_revision() } else { 0 }
+}
+
 impl Watches {
+    /// Returns the [`permissions_revision`] of the latest events that were dispatched.
+    pub(crate) fn permissions_revision(&self) -> u64 {
+        self.dispatcher.permissions.load(Relaxed)
+    }
+
     pub(crate) fn start(node: Node<Machine>, limits: &Limits) -> Self {
         let [readers, free, ranges] =
             [history::READERS, limits.watches, RANGES].map(|most| Arc::new(Semaphore::new(most)));

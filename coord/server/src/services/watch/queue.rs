@@ -3,11 +3,13 @@
 use std::{
     collections::VecDeque,
     ops::Range,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use quorate_coord_machine::Recent;
 use tokio::sync::Notify;
+
+use crate::guard::lock;
 
 /// How many rounds of events may be queued for a client. Later events are delivered from history.
 const ROUNDS: usize = 64;
@@ -60,16 +62,20 @@ impl NotificationQueue {
         Arc::as_ptr(&self.shared).addr()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        lock(&self.shared.waiting).items.is_empty()
+    }
+
     /// Returns whether another round of this size fits.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        let waiting = self.lock();
+        let waiting = lock(&self.shared.waiting);
         waiting.rounds == 0 || (waiting.rounds < ROUNDS && waiting.bytes + bytes <= BYTES)
     }
 
     /// Queues a notification unconditionally. The caller bounds events with [`Self::has_room`]. Other
     /// notifications are bounded by the number of the stream's watches and requests.
     pub(super) fn push(&self, notification: Notification) {
-        let mut waiting = self.lock();
+        let mut waiting = lock(&self.shared.waiting);
         if let Notification::Changed { bytes, .. } = &notification {
             waiting.rounds += 1;
             waiting.bytes += bytes;
@@ -90,7 +96,7 @@ impl NotificationQueue {
     }
 
     fn take(&self) -> Option<Notification> {
-        let mut waiting = self.lock();
+        let mut waiting = lock(&self.shared.waiting);
         let notification = waiting.items.pop_front()?;
         if let Notification::Changed { bytes, .. } = &notification {
             waiting.rounds -= 1;
@@ -102,11 +108,6 @@ impl NotificationQueue {
     /// The size of the queued rounds.
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        self.lock().bytes
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Waiting> {
-        // No code panics while holding the lock.
-        self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.shared.waiting).bytes
     }
 }

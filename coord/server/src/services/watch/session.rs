@@ -1,7 +1,7 @@
 //! One watch stream: handles the client's requests and sends its events.
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
+    collections::{BTreeMap, VecDeque},
     future::Future,
     sync::Arc,
     time::Duration,
@@ -49,6 +49,7 @@ const ALL: i64 = -1;
 
 const DUPLICATE: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
+const PERMISSIONS_CHANGED: &str = "quorate: permissions have changed; open the watches again";
 
 /// The stream has ended: the client has disconnected or been sent a final status.
 struct Closed;
@@ -58,6 +59,10 @@ type Result<T = ()> = std::result::Result<T, Closed>;
 pub(super) struct Session {
     context: Context,
     caller: Caller,
+    /// The caller as of the latest watch. Open watches outlive the token.
+    author: Author,
+    /// The revision of permissions at which all open watches were last checked.
+    permitted_at: u64,
     inputs: Inputs,
     out: mpsc::Sender<Outgoing>,
     /// Small responses that are not yet in `out`, and their approximate size. Empty between notifications.
@@ -65,7 +70,7 @@ pub(super) struct Session {
     batch_bytes: usize,
     queue: NotificationQueue,
     /// Keyed by watch number. Notifications for watches that are no longer here are ignored.
-    watches: HashMap<u64, OpenWatch>,
+    watches: BTreeMap<u64, OpenWatch>,
     /// Maps the client's watch ids to watch numbers.
     ids: BTreeMap<i64, u64>,
     next_id: i64,
@@ -117,6 +122,7 @@ impl Session {
         let client = out.clone();
         let end = async move {
             tokio::select! {
+                biased;
                 status = over => Some(status),
                 () = client.closed() => None,
             }
@@ -125,11 +131,13 @@ impl Session {
             inputs: Inputs::new(requests, context.watch_progress, end),
             context,
             caller,
+            author: Author::default(),
+            permitted_at: 0,
             out,
             batch: Vec::new(),
             batch_bytes: 0,
             queue: NotificationQueue::default(),
-            watches: HashMap::new(),
+            watches: BTreeMap::new(),
             ids: BTreeMap::new(),
             next_id: 0,
             progress_requests: VecDeque::new(),
@@ -142,7 +150,7 @@ impl Session {
     /// Serves the stream until it ends.
     pub(super) async fn run(mut self) {
         if let Some(status) = self.serve_until_end().await {
-            let _gone = self.out.send((Err(status), None)).await;
+            self.end(status).await;
         }
     }
 
@@ -151,12 +159,18 @@ impl Session {
         // A watch starts at the current revision, which must not come from the state that the node started
         // with.
         tokio::select! {
+            biased;
             status = self.inputs.end() => return status,
             () = self.context.until_current() => {}
         }
+        let mut had_input = false;
         loop {
+            // Inputs and notifications take turns, so that neither starves the other.
+            let takes_input = !had_input || self.queue.is_empty();
+            had_input = true;
             let served = tokio::select! {
-                input = self.inputs.next() => match input {
+                biased;
+                input = self.inputs.next(), if takes_input => match input {
                     Input::End(status) => return status,
                     Input::Request(request) => {
                         // Buffered requests are ready at once, and each may take long to decompress.
@@ -165,7 +179,10 @@ impl Session {
                     }
                     Input::Report => self.request_progress(ProgressReason::Report).await,
                 },
-                notification = self.queue.next() => self.handle(notification).await,
+                notification = self.queue.next() => {
+                    had_input = false;
+                    self.handle(notification).await
+                }
             };
             served.ok()?;
         }
@@ -196,8 +213,10 @@ impl Session {
         let WatchCreateRequest { key, range_end, start_revision, progress_notify, watch_id, .. } = request;
         // Authorize the range as requested, before normalizing it.
         let asked = (key.clone(), range_end.clone());
-        let may = move |machine: &Machine, author: &Author| machine.may_read(author, &asked.0, &asked.1);
-        let may = self.context.read_as(&self.caller, true, may).await;
+        let may = move |machine: &Machine, author: &Author| {
+            machine.may_read(author, &asked.0, &asked.1).map(|()| author.clone())
+        };
+        let may = self.context.read_as(&self.caller, true, may).await.map(|author| self.author = author);
         // As in etcd, an empty key means the smallest possible key.
         let key = if key.is_empty() { Bytes::from_static(&[0]) } else { key };
         let scope = Scope::of(&key, &range_end);
@@ -246,6 +265,7 @@ impl Session {
         loop {
             let out = self.out.clone();
             let notification = tokio::select! {
+                biased;
                 () = out.closed() => return Err(Closed),
                 notification = self.queue.next() => notification,
             };
@@ -255,6 +275,32 @@ impl Session {
                 return Ok(());
             }
         }
+    }
+
+    /// Ends the stream if a watch is no longer permitted. Call it before sending events that were read at this
+    /// [`permissions_revision`](super::permissions_revision).
+    ///
+    /// Clients then log in again and resume their watches, of which only the forbidden ones are refused.
+    async fn check_permissions(&mut self, revision: u64) -> Result {
+        if revision <= self.permitted_at {
+            return Ok(());
+        }
+        let ranges: Vec<_> = self.watches.values().map(|open| open.keys.clone()).collect();
+        let author = self.author.clone();
+        let are_permitted = move |machine: &Machine| {
+            ranges.iter().all(|(key, range_end)| machine.may_read(&author, key, range_end).is_ok())
+        };
+        if !matches!(self.context.read_local(are_permitted).await, Ok(true)) {
+            return Err(self.end(Status::unavailable(PERMISSIONS_CHANGED)).await);
+        }
+        self.permitted_at = revision;
+        Ok(())
+    }
+
+    /// Sends the stream's final status.
+    async fn end(&mut self, status: Status) -> Closed {
+        let _gone = self.out.send((Err(status), None)).await;
+        Closed
     }
 
     /// Allocates the next id, counting from 0 and skipping ids that the client chose.
@@ -283,6 +329,7 @@ impl Session {
                 self.respond(revision, began).await
             }
             Notification::Changed { recent, matches, .. } => {
+                self.check_permissions(self.context.watches.permissions_revision()).await?;
                 for (watch, matches) in matches {
                     let events =
                         matches.into_iter().flatten().filter_map(|at| recent.events.get(at as usize));
@@ -326,7 +373,8 @@ impl Session {
         let parts = history::read(&self.context.node, &readers, keys.clone(), next).await;
         // If the read fails, the dispatcher triggers a retry. If the node has stopped, the server ends the
         // stream.
-        if let Ok(mut parts) = parts {
+        if let Ok((permissions, mut parts)) = parts {
+            self.check_permissions(permissions).await?;
             while let Some(part) = parts.recv().await {
                 match part {
                     Part::Events { events, upto } => {
@@ -440,10 +488,7 @@ impl Session {
         let large_slot = self.large_slot.clone().acquire_owned().await.map_err(|_never_closed| Closed)?;
         match self.context.watches.response_budget.hold(bytes, SEND_TIMEOUT).await {
             Ok(held) => Ok(held.map(|held| (held, large_slot))),
-            Err(_full) => {
-                let _gone = self.out.send((Err(timed_out()), None)).await;
-                Err(Closed)
-            }
+            Err(_full) => Err(self.end(timed_out()).await),
         }
     }
 }
