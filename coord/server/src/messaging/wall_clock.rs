@@ -4,11 +4,15 @@
 //! those, and never earlier than two of them.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant, SystemTime},
+    sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use quorate::cluster::Survey;
+use quorate_coord_api::support::system;
+use tokio::time::Instant;
+
+use crate::guard::lock;
 
 /// How long the peers' times are used before they are read again, if at least two have answered, and if not.
 const MAX_AGE: Duration = Duration::from_secs(60);
@@ -34,6 +38,7 @@ struct Peers {
 struct Reading {
     at: Instant,
     own: u64,
+    answers: usize,
     /// 0 unless two peers have answered.
     earliest: u64,
     /// [`u64::MAX`] unless a peer has answered.
@@ -47,7 +52,7 @@ impl Reading {
         let earliest = peers.get(1).map_or(0, |us| us / 1000);
         let latest = peers.first().map_or(u64::MAX, |us| us / 1000 + millis(took) + 1);
         let next_survey = at + if earliest > 0 { MAX_AGE } else { MAX_AGE_INCOMPLETE };
-        Self { at, own, earliest, latest, next_survey }
+        Self { at, own, answers: peers.len(), earliest, latest, next_survey }
     }
 
     /// Returns the agreed time, unless this node's clock has jumped.
@@ -68,12 +73,12 @@ impl WallClock {
         )
     }
 
-    /// Waits for the peers only the first time, and after this node's clock has jumped.
+    /// Waits for the peers only the first time, after this node's clock has jumped, and when missing peers are back.
     pub(crate) async fn now_ms(&self) -> u64 {
         let Some(peers) = &self.0 else { return own_ms() };
         loop {
-            let (reading, now) = (*peers.reading(), Instant::now());
-            if let Some((time, reading)) = reading.and_then(|it| Some((it.agree(now, own_ms())?, it))) {
+            let now = Instant::now();
+            if let Some((time, reading)) = peers.known(now) {
                 if now >= reading.next_survey
                     && let Ok(surveying) = peers.surveying.clone().try_lock_owned()
                 {
@@ -88,9 +93,18 @@ impl WallClock {
 }
 
 impl Peers {
+    /// Returns the agreed time and the reading behind it, unless the peers must be asked first.
+    fn known(&self, now: Instant) -> Option<(u64, Reading)> {
+        let reading = (*lock(&self.reading))?;
+        let is_outdated = reading.answers < 2
+            && now >= reading.next_survey
+            && self.survey.connected_members() > reading.answers;
+        Some((reading.agree(now, self.own_ms()).filter(|_| !is_outdated)?, reading))
+    }
+
     async fn read_unless_known(&self) {
         let _surveying = self.surveying.lock().await;
-        if self.reading().is_none_or(|known| known.agree(Instant::now(), own_ms()).is_none()) {
+        if self.known(Instant::now()).is_none() {
             self.read().await;
         }
     }
@@ -98,22 +112,22 @@ impl Peers {
     async fn read(&self) {
         let start = Instant::now();
         let times = self.survey.wall_times().await;
-        let new = Reading::new(Instant::now(), own_ms(), &times, start.elapsed());
-        let mut known = self.reading();
+        let new = Reading::new(Instant::now(), self.own_ms(), &times, start.elapsed());
+        let mut known = lock(&self.reading);
         // The one peer that is left may have the wrong clock, so what two have said still counts.
         let better =
             known.filter(|old| new.earliest == 0 && old.earliest > 0 && old.agree(new.at, new.own).is_some());
         *known = Some(better.map_or(new, |old| Reading { next_survey: new.next_survey, ..old }));
     }
 
-    fn reading(&self) -> MutexGuard<'_, Option<Reading>> {
-        self.reading.lock().unwrap_or_else(PoisonError::into_inner)
+    fn own_ms(&self) -> u64 {
+        self.survey.own_wall_time() / 1000
     }
 }
 
 /// Returns this node's Unix time in milliseconds.
 pub(crate) fn own_ms() -> u64 {
-    millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
+    millis(system::wall_time())
 }
 
 fn millis(duration: Duration) -> u64 {
