@@ -3,9 +3,10 @@
 //! A web page can make its own name resolve to this node's address (DNS rebinding). The browser then treats the node as
 //! part of the page's origin. Without TLS or authentication, only the `Host` header shows that.
 
-use std::{fs, net::IpAddr, sync::Arc};
+use std::{net::IpAddr, sync::Arc};
 
 use http::{HeaderMap, Uri, header, uri::Authority};
+use rustix::system::uname;
 
 /// The body of a refusal.
 pub(crate) const FOREIGN_HOST: &str = "quorate: browsers may not use this host name. Use the node's address, or allow \
@@ -18,7 +19,7 @@ pub(crate) struct Hosts(Arc<[String]>);
 impl Hosts {
     /// Takes names, addresses or URLs, and adds the machine's name.
     pub(crate) fn new(names: &[String]) -> Self {
-        let machine = fs::read_to_string("/proc/sys/kernel/hostname").ok();
+        let machine = uname().nodename().to_str().ok().map(str::to_owned);
         let hosts = names.iter().chain(&machine).filter_map(|name| {
             let address = name.split_once("://").map_or(name.as_str(), |(_, address)| address);
             host_of(address.trim().trim_end_matches('/').as_bytes())
@@ -43,6 +44,12 @@ impl Hosts {
             || host.ends_with(".localhost")
             || self.0.iter().any(|name| name == host)
     }
+}
+
+/// Checks arbitrary input as a `Host` header.
+#[cfg(feature = "fuzz")]
+pub fn fuzz(bytes: &[u8]) {
+    let _is_allowed = host_of(bytes).is_some_and(|host| Hosts::default().contains(&host));
 }
 
 fn host_of(authority: &[u8]) -> Option<String> {

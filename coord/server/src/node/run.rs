@@ -278,9 +278,12 @@ impl Process<'_> {
 /// descriptors. Refusing clients is better than failing to open a snapshot or to reach peers.
 fn connections(mut limits: Limits) -> Limits {
     const OWN: u64 = 256;
+    /// macOS reports no maximum, but may refuse a limit above this one.
+    const OPEN_MAX: u64 = 10_240;
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-    let Some(files) = (if raised.is_ok() { maximum } else { current }) else { return limits };
+    let wanted = maximum.or(current.map(|current| current.max(OPEN_MAX)));
+    let raised = setrlimit(Resource::Nofile, Rlimit { current: wanted, maximum });
+    let Some(files) = (if raised.is_ok() { wanted } else { current }) else { return limits };
     let most = usize::try_from(files.saturating_sub(OWN).max(files / 2)).unwrap_or(usize::MAX).max(1);
     if limits.connections > most {
         warn!(
