@@ -1,6 +1,7 @@
 //! Fuzzing entry points for client requests and user input (feature `fuzz`).
 
 use prost::Message as _;
+use quorate_coord_api::support::{discovery::Instance, endpoint::Parts};
 use quorate_coord_server::{self as server, text_file};
 
 use crate::{cli, pb::etcdserverpb::TxnRequest};
@@ -48,4 +49,14 @@ pub fn resp(bytes: &[u8]) {
 /// Answers the input as a DNS query.
 pub fn dns(bytes: &[u8]) {
     server::fuzz_dns(bytes);
+}
+
+/// Parses the input as a configuration file, a setting, an endpoint, a `Host` header and a service instance.
+pub fn settings(bytes: &[u8]) {
+    server::fuzz_hosts(bytes);
+    drop(Instance::decode("/", b"/service/id", bytes));
+    if let Ok(text) = text_file::decode(bytes) {
+        drop(text.parse::<Parts>());
+        server::node::settings::Sources::fuzz(&text);
+    }
 }

@@ -10,12 +10,14 @@ mod choices;
 mod coord;
 mod ledger;
 mod messaging;
+pub mod service;
 mod store;
 
 pub use coord::{machine, requests, state};
 pub use ledger::Ledger;
 pub use messaging::messaging;
-pub use quorate_coord::fuzz::{dns, json, resp, sqs, txn};
+pub use quorate_coord::fuzz::{dns, json, resp, settings, sqs, txn};
+pub use service::service;
 pub use store::{contents, store};
 
 #[path = "../../core/tests/common/chaos.rs"]
@@ -129,4 +131,6 @@ pub const TARGETS: &[Target] = &[
     ("sqs", sqs),
     ("resp", resp),
     ("dns", dns),
+    ("service", service),
+    ("settings", settings),
 ];

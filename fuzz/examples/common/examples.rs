@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use prost::Message;
+use quorate::simulation::{encode_command, stamped};
 use quorate_coord::{
     machine::{Command, Machine},
     pb::{
@@ -17,6 +18,7 @@ use quorate_core::{
     Body, Frozen as _, Incarnation, Index, LogId, Membership, MembershipParts, Message as RaftMessage,
     NodeId, RequestId, Run, Snapshot, Term, wire,
 };
+use quorate_fuzz::service::{Value, replay, snapshot_of};
 use quorate_runtime_tokio::sessions::{self, SessionId};
 
 pub(crate) mod etcd;
@@ -35,10 +37,37 @@ pub(crate) fn all() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("sqs", protocols::sqs()),
         ("resp", protocols::resp()),
         ("dns", protocols::dns()),
+        ("service", services()),
+        ("settings", SETTINGS.iter().map(|text| text.as_bytes().to_vec()).collect()),
         ("machine", noise(400)),
         ("store", noise(60)),
         ("contents", noise(40)),
     ]
+}
+
+const SETTINGS: [&str; 10] = [
+    "data = 'd'\nadvertise = 'a:7400'\npeers = ['a:7400', '[::1]:7400']\nsecret-file = 's'\nthreads = 0x2",
+    "format = 1\nid = 1\ncluster = '00000000000000c1'\ndata = 'd'\n[[members]]\nid = 1\npeer = 'a:1'\nclient = 'b:2'",
+    "data = 'd'\nelection-timeout = '1m 30s'\nlisten-client = ['127.0.0.1:2379', 'unix://socket']",
+    "[tls]\nca = 'ca.pem'\ncertificate = 'node.pem'\nkey = 'node.key'",
+    "1=quic://a:7400, 2=b:7400",
+    "1.5GiB",
+    "periodic:1h30m",
+    "https://[fe80::1%eth0]:2379/",
+    "node.example.:8080",
+    r#"{"Op":0,"Addr":"10.0.0.1:80","Tags":["a"],"Metadata":{"tags":["b"]}}"#,
+];
+
+/// Logs of one command each, and the snapshots that follow from them.
+fn services() -> Vec<Vec<u8>> {
+    let (scalars, nothing) = (Value::Scalars(-1, 0.5, 'é', "text".into()), Value::Maybe(Some(None)));
+    let maps = |value: &Value| Value::Maps(vec![[(1, scalars.clone()), (2, value.clone())].into()]);
+    let later = Value::Later { millis: 5, value: Box::new(Value::Unit) };
+    let logs = [maps(&Value::Unit), maps(&nothing), scalars, nothing, later].map(|value| {
+        let command = stamped(&encode_command(&value).unwrap_or_default(), 1 << 50, 7);
+        [&[command.len() as u8 + 1, 0], &command[..]].concat()
+    });
+    logs.iter().filter_map(|log| snapshot_of(&replay(log))).chain(logs.clone()).collect()
 }
 
 /// One message of each kind.

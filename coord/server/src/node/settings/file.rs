@@ -44,12 +44,11 @@ struct Entry {
 }
 
 /// Returns the file's values, and its `[[members]]`.
-pub(super) fn read(path: &Path) -> Result<(Values, Option<Vec<Member>>)> {
-    let text = text_file::read(path).context(format_args!("can't read {}", path.display()))?;
+pub(super) fn parse(path: &Path, text: &str) -> Result<(Values, Option<Vec<Member>>)> {
     let invalid = |why: String| Error::new(format_args!("{}, {why}", path.display()));
-    let frame: Frame = text_file::from_toml(&text).map_err(invalid)?;
-    let table = DeTable::parse(&text).context(path.display())?;
-    let mut reader = Reader { path, text: &text, values: Values::new() };
+    let frame: Frame = text_file::from_toml(text).map_err(invalid)?;
+    let table = DeTable::parse(text).context(path.display())?;
+    let mut reader = Reader { path, text, values: Values::new() };
     reader.table("", table.get_ref()).map_err(invalid)?;
     let member = |Entry { id, peer, client }| Member {
         id,

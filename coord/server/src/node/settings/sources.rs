@@ -13,7 +13,10 @@ use super::{
     declare::{Form, is_pem},
     file,
 };
-use crate::node::{Error, Result};
+use crate::{
+    node::{Context as _, Error, Result},
+    text_file,
+};
 
 /// Settings of which a stronger source's hides a weaker source's.
 const ALTERNATIVES: [&str; 2] = ["listen_client", "listen_client_urls"];
@@ -68,11 +71,26 @@ impl Sources {
     /// # Errors
     /// If the file is unreadable, or has an unknown key or an invalid value. The error names the line.
     pub fn from_file(path: &Path) -> Result<Self> {
-        let (values, members) = file::read(path)?;
+        Self::from_text(path, &text_file::read(path).context(format_args!("can't read {}", path.display()))?)
+    }
+
+    fn from_text(path: &Path, text: &str) -> Result<Self> {
+        let (values, members) = file::parse(path, text)?;
         let sources = Self { values, file: Some(path.to_owned()), members };
         // A value must be valid even while another source overrides it.
         Settings::parse(&sources)?;
         Ok(sources)
+    }
+
+    /// Parses arbitrary text as a file, and as the value of each flag.
+    #[cfg(feature = "fuzz")]
+    pub fn fuzz(text: &str) {
+        drop(Self::from_text(Path::new("missing/node.toml"), text).and_then(|sources| sources.settings()));
+        for setting in Setting::ALL {
+            let mut sources = Self::default();
+            sources.add_flag(setting.field, text);
+            drop(Settings::parse(&sources));
+        }
     }
 
     /// Adds the environment variables that `lookup` finds.

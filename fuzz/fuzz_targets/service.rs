@@ -1,0 +1,4 @@
+//! See `quorate_fuzz::service`.
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate_fuzz::service(bytes));

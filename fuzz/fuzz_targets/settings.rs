@@ -1,0 +1,4 @@
+//! See `quorate_fuzz::settings`.
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate_fuzz::settings(bytes));
