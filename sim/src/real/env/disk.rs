@@ -25,12 +25,14 @@ struct State {
     disk: Disk,
     /// The capacity in bytes while the disk is full.
     room: Option<u64>,
+    /// Whether a bit has flipped or the contents were replaced, since the disk was formatted.
+    is_harmed: bool,
     rng: Rng,
 }
 
 impl Drive {
     pub(super) fn new(run: &Arc<Run>) -> Self {
-        let state = State { disk: Disk::new(), room: None, rng: run.rng(Purpose::Disk) };
+        let state = State { disk: Disk::new(), room: None, is_harmed: false, rng: run.rng(Purpose::Disk) };
         state.disk.record();
         Self { run: run.clone(), state: Mutex::new(state) }
     }
@@ -45,6 +47,7 @@ impl Drive {
         let disk = Disk::new();
         let filled = fill(Mount { disk: disk.clone(), process: Arc::default(), run: self.run.clone() });
         self.restore(&disk);
+        lock(&self.state).is_harmed = false;
         filled
     }
 
@@ -55,7 +58,16 @@ impl Drive {
 
     /// Replaces the contents, durably. No process may be running.
     pub(crate) fn restore(&self, copy: &Disk) {
-        lock(&self.state).replace(copy.copy(), true);
+        let mut state = lock(&self.state);
+        state.replace(copy.copy(), true);
+        state.is_harmed = copy.list().is_ok_and(|names| !names.is_empty());
+    }
+
+    /// Fails the run unless an injected fault explains a repair. Otherwise peers would make up for bugs in the store.
+    pub(super) fn check_repair(&self, what: &str) {
+        if !lock(&self.state).is_harmed {
+            self.run.fail("repair", format!("{what}, although no fault has damaged its disk"));
+        }
     }
 
     /// Leaves the disk as the next process finds it.
@@ -98,7 +110,7 @@ impl Drive {
 
     /// Leaves little or no free space.
     pub(super) fn fill(&self) {
-        let State { disk, room, rng } = &mut *lock(&self.state);
+        let State { disk, room, rng, .. } = &mut *lock(&self.state);
         *room = Some(disk.used() + rng.magnitude(1, 100_000));
         disk.set_room(*room);
     }
@@ -114,7 +126,7 @@ impl Drive {
     /// Durably flips a bit in a file whose name ends with `suffix`, and syncs the rest of that file. Returns the
     /// file and the offset, if there is such a file.
     pub(crate) fn rot(&self, suffix: &str) -> Option<(String, u64)> {
-        let State { disk, rng, .. } = &mut *lock(&self.state);
+        let State { disk, rng, is_harmed, .. } = &mut *lock(&self.state);
         let mut names = disk.list().ok()?;
         names.retain(|name| name.ends_with(suffix));
         let name = names.get(rng.index(names.len()))?;
@@ -132,6 +144,7 @@ impl Drive {
         // The bit has flipped even if an injected error fails the sync.
         drop(file.sync());
         self.run.count(Count::Rotten);
+        *is_harmed = true;
         Some((name.clone(), offset))
     }
 }
@@ -154,10 +167,13 @@ pub(crate) struct Mount {
     run: Arc<Run>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Change {
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Change {
     Data,
+    /// A file is created or removed.
     Name,
+    /// This publishes a snapshot or a new store.
+    Rename,
     Sync,
 }
 
@@ -169,7 +185,7 @@ impl Mount {
     /// Performs an operation that changes the disk, unless the process ends first.
     fn change<T>(&self, change: Change, operation: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         self.check_alive()?;
-        if self.process.burn_fuse(change == Change::Name) {
+        if self.process.burn_fuse(change) {
             self.run.count(Count::TornWrites);
         }
         self.check_alive()?;
@@ -220,7 +236,7 @@ impl Directory for Mount {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.change(Change::Name, || self.disk.rename(from, to))
+        self.change(Change::Rename, || self.disk.rename(from, to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

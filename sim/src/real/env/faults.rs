@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Exit, Network, Run, Server, network::Weather, process::Fuse};
+use super::{Exit, Network, Run, Server, disk::Change, network::Weather, process::Fuse};
 use crate::{
     Count, Profile, Without,
     rng::{Purpose, Rng},
@@ -133,7 +133,7 @@ impl Nemesis {
                 let Some(process) = process else { return };
                 process.set_fuse(Some(Fuse {
                     operations: rng.below(12),
-                    after_naming: rng.chance(0.4),
+                    after: rng.pick(&[None, None, Some(Change::Name), Some(Change::Rename)]),
                     exit,
                 }));
                 run.during_faults(4_000_000).await;

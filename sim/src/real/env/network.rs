@@ -111,7 +111,7 @@ impl Network {
     }
 
     /// Waits until a connection between two slots breaks: it is reset, or cut in either direction for `idle`.
-    pub(super) async fn broken(&self, a: usize, b: usize, idle: Duration) {
+    pub(crate) async fn broken(&self, a: usize, b: usize, idle: Duration) {
         let resets = |state: &State| [a, b].map(|slot| state.resets.get(&slot).copied());
         let before = resets(&lock(&self.state));
         let is_reset = |state: &State| resets(state) != before;

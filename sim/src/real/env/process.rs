@@ -5,7 +5,7 @@
 
 use std::sync::{Mutex, OnceLock};
 
-use super::{Flag, lock};
+use super::{Flag, disk::Change, lock};
 
 /// How a process ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,8 +37,8 @@ pub(crate) struct Process {
 pub(super) struct Fuse {
     /// The number of operations that still succeed.
     pub(super) operations: u64,
-    /// Start counting only when a file is created, renamed or removed.
-    pub(super) after_naming: bool,
+    /// Start counting only at an operation of this kind.
+    pub(super) after: Option<Change>,
     pub(super) exit: Exit,
 }
 
@@ -63,10 +63,12 @@ impl Process {
     }
 
     /// Counts a disk operation that is about to begin. Returns whether that ended the process.
-    pub(super) fn burn_fuse(&self, naming: bool) -> bool {
+    pub(super) fn burn_fuse(&self, change: Change) -> bool {
         let mut armed = lock(&self.fuse);
-        let Some(fuse) = armed.as_mut().filter(|fuse| naming || !fuse.after_naming) else { return false };
-        fuse.after_naming = false;
+        let Some(fuse) = armed.as_mut().filter(|fuse| fuse.after.is_none_or(|after| after == change)) else {
+            return false;
+        };
+        fuse.after = None;
         match fuse.operations.checked_sub(1) {
             Some(left) => fuse.operations = left,
             None => drop(self.end(fuse.exit)),

@@ -54,7 +54,22 @@ impl Run {
         scenario: impl FnOnce(Arc<Self>) -> F,
     ) -> (Result<Report, Violation>, Trace) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-        runtime.expect("a runtime without threads or I/O needs no resources").block_on(async {
+        Self::on(
+            &runtime.expect("a runtime without threads or I/O needs no resources"),
+            seed,
+            trace,
+            scenario,
+        )
+    }
+
+    /// Like [`Run::simulate`], on any runtime.
+    pub(crate) fn on<F: Future<Output = ()> + Send + 'static>(
+        runtime: &tokio::runtime::Runtime,
+        seed: u64,
+        trace: Trace,
+        scenario: impl FnOnce(Arc<Self>) -> F,
+    ) -> (Result<Report, Violation>, Trace) {
+        runtime.block_on(async {
             let (counts, digest) = (Counts::default(), Digest::default());
             let state = Mutex::new(State { trace, counts, digest, streams: 0, violation: None });
             let (calm, over) = (Flag::default(), Flag::default());

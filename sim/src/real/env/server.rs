@@ -68,8 +68,11 @@ impl Server {
                 WorkKind::Apply => rng.below(*apply_delay),
             })
         };
-        let builder = Host::builder(id).metrics(MetricsLevel::Off).in_virtual_time(duration);
-        builder.virtual_drift(self.drift).virtual_run_id(run_id)
+        let metrics = [MetricsLevel::Off, MetricsLevel::PerHost, MetricsLevel::PerGroup][run_id as usize % 3];
+        let builder = Host::builder(id).metrics(metrics).in_virtual_time(duration);
+        let server = self.clone();
+        let on_repair = move |what: &str| server.drive.check_repair(&format!("node {id} {what}"));
+        builder.virtual_drift(self.drift).virtual_run_id(run_id).on_repair(on_repair)
     }
 
     /// Slows the disk down to at most `delay` µs per piece of work, or restores its speed.

@@ -1,6 +1,7 @@
 //! Clients that write and read through random nodes, with or without sessions.
 
 use std::{
+    num::NonZero,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -8,19 +9,20 @@ use std::{
 use bytes::Bytes;
 use quorate_core::Index;
 use quorate_runtime_tokio::{
-    Consistency, Node, ProposeError, ReadError,
+    Consistency, FeedError, FeedItem, Node, ProposeError, ReadError,
     sessions::{self, Command, Failure, Propose, Reply, SessionError, Sessions},
+    trace::{TraceContext, TraceId},
 };
 use tokio::{task::JoinHandle, time::timeout};
 
 use super::{
     cluster::{Cluster, Replica},
-    ledger::tag,
-    probe::Probe,
+    ledger::{Ledger, tag},
+    probe::{Probe, Top},
 };
 use crate::{
     Count,
-    real::env::{lock, sleep},
+    real::env::{Run, lock, sleep},
     rng::{Purpose, Rng},
     workload::{Op, Random},
 };
@@ -31,6 +33,32 @@ const PERIOD: u64 = 2_500_000;
 /// Starts the clients. They end after the fault phase.
 pub(super) fn start(cluster: &Arc<Cluster>) -> Vec<JoinHandle<()>> {
     (0..cluster.plan.clients).map(|number| cluster.run.spawn(Client::new(cluster, number).work())).collect()
+}
+
+/// Follows a replica's log, from any index and at any speed, until the replica stops.
+pub(super) async fn follow(run: Arc<Run>, ledger: Arc<Ledger>, node: Node<Top>) {
+    let mut rng = run.rng(Purpose::Clients);
+    let mut next = Index(1 + rng.below(node.progress().borrow().applied.0 + 2));
+    let (id, mut feed) = (node.id(), node.subscribe(next).max_bytes(rng.pick(&[1, 1 << 20])));
+    drop(node);
+    loop {
+        match feed.next().await {
+            Ok(FeedItem::Entries(entries)) if entries.first() == next && entries.last() < feed.position() => {
+                for entry in entries {
+                    ledger.fed(id, next, &entry);
+                    next = next.next();
+                }
+            }
+            Ok(FeedItem::Gap { from, to, snapshot }) if from == next && to <= snapshot.index => {
+                next = to.next();
+            }
+            Err(FeedError::Stopped(_)) => return,
+            other => return run.fail("feed", format!("a feed of node {id} at {next} returns {other:?}")),
+        }
+        if rng.chance(0.05) {
+            sleep(rng.below(3_000_000)).await;
+        }
+    }
 }
 
 /// Writes and reads through every replica until both succeed.
@@ -223,7 +251,12 @@ impl Router {
             || ProposeError::NoLeader { waited: Duration::ZERO, last: "no node is running".to_owned() };
         let Replica { node, process, .. } = self.pick().ok_or_else(none)?;
         self.cluster.run.count(Count::Proposals);
-        let result = process.ended.unless(node.propose(command)).await;
+        // A forwarded proposal has another format if it belongs to a trace.
+        let trace = TraceContext::new(TraceId(NonZero::<u128>::MIN), NonZero::<u64>::MIN, true);
+        let result = match self.cluster.run.seed % 4 {
+            0 => process.ended.unless(trace.scope(async { node.propose(command).await })).await,
+            _ => process.ended.unless(node.propose(command)).await,
+        };
         result.unwrap_or_else(|| Err(ProposeError::Unknown { why: format!("node {} crashed", node.id()) }))
     }
 }

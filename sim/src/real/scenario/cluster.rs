@@ -9,14 +9,15 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{GroupId, Membership, NodeId, RoleKind, sessions::Sessions};
-use quorate_runtime_tokio::{Host, Node, Recording, StartError, StateMismatch, StopReason};
+use quorate_core::{GroupId, Membership, NodeId, RoleKind, Store as _, sessions::Sessions};
+use quorate_runtime_tokio::{Divergence, Host, Node, Recording, StartError, StateMismatch, StopReason};
 use quorate_storage_memory::conformance::Disk;
 use quorate_storage_redb::{Identity, RedbStore};
 use tokio::sync::oneshot;
 
 use super::{
     app::App,
+    clients::follow,
     ledger::Ledger,
     plan::{Chore, Plan},
     probe::{Probe, Top},
@@ -74,6 +75,7 @@ pub(super) enum Mishap {
 #[derive(Clone)]
 pub(super) struct Replica {
     pub(super) node: Node<Top>,
+    pub(super) host: Host,
     pub(super) slot: usize,
     pub(super) process: Arc<Process>,
     /// Asks for a restart of this group only.
@@ -212,6 +214,20 @@ impl Cluster {
         }
     }
 
+    /// Makes a stopped member a cluster of its own, as an operator does after the loss of a quorum.
+    pub(super) fn force_single(&self, member: &Member) -> Result<(), Box<dyn Error>> {
+        let process = Arc::default();
+        let mount = || member.server.drive.mount(&process);
+        for forced in RedbStore::force_single_on(mount(), identity(member.id), 2, |_| vec![0])? {
+            let found = RedbStore::open_on(self.plan.store, mount(), forced.after)?.recover(forced.group)?;
+            let voters = found.memberships.last().map(|(_, membership)| membership.voters());
+            if found.last != forced.record_at.index || voters != Some(&[member.id]) {
+                return Err(format!("{forced:?} has left {found:?}").into());
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn take_recordings(&self, group: usize) -> Vec<(u64, Vec<u8>)> {
         let recordings = mem::take(&mut lock(&self.recordings)[group]);
         recordings.into_iter().map(|(at, notes)| (at, mem::take(&mut *lock(&notes)))).collect()
@@ -293,18 +309,26 @@ impl Cluster {
         let reopen = Arc::<Flag>::default();
         let replica = Replica {
             node: node.clone(),
+            host: host.clone(),
             slot: member.server.slot,
             process: process.clone(),
             reopen: reopen.clone(),
         };
         lock(&member.replicas).insert(group, replica);
+        self.run.spawn(follow(self.run.clone(), self.ledgers[group].clone(), node.clone()));
         let mut divergences = node.divergences();
+        let is_diverged = |id| self.plan.diverged == Some(id);
+        let is_injected = |found: &Divergence| {
+            is_diverged(member.id) != is_diverged(found.node)
+                && found.minority.iter().all(|id| is_diverged(*id))
+        };
+        let unexplained =
+            async { divergences.wait_for(|all| !all.iter().all(is_injected)).await.map(|all| all.clone()) };
         tokio::select! {
             biased;
             _ = node.stopped() => {}
             _ = process.terminate.unless(reopen.wait()) => node.shutdown().await,
-            Ok(()) = divergences.changed() => {
-                let found = divergences.borrow().clone();
+            Ok(found) = unexplained => {
                 return self.run.fail("S6", format!("node {} reports different states: {found:?}", member.id));
             }
         }
@@ -324,7 +348,8 @@ impl Cluster {
     async fn open(&self, member: &Member, host: &Host, group: usize) -> Result<Node<Top>, StartError> {
         let plan = &self.plan;
         let (machine, heir) = self.machine(member, group).await;
-        let probe = Probe::new(machine, self.ledgers[group].clone(), member.id, plan.padding, heir);
+        let mut probe = Probe::new(machine, self.ledgers[group].clone(), member.id, plan.padding, heir);
+        probe.is_diverged = plan.diverged == Some(member.id);
         let top = match plan.sessions {
             Some(limits) => Top::Sessions(Sessions::new(probe, limits).expect("the plan's limits are valid")),
             None => Top::Plain(probe),
@@ -333,8 +358,11 @@ impl Cluster {
             .group(group_id(group))
             .config(|config| *config = plan.config.clone())
             .request_timeout(plan.config.election_timeout * 2)
+            .shutdown_timeout(plan.shutdown_timeout)
+            .max_pending(plan.max_pending)
             .leader_preference(if plan.prefers_leader { member.id.0 as u8 } else { 0 })
             .snapshots(plan.snapshots.clone())
+            .feed_bytes(plan.snapshots.piece_bytes as usize)
             .snapshot_scrub_interval(Duration::from_secs(4))
             .compare_state_every(NonZeroU64::MIN.saturating_add(31));
         // A node that lost its state repeats its incarnations. The transport checks that it affects nobody.

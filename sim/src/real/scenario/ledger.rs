@@ -5,7 +5,10 @@
 //! each call took effect. The history is linearizable if every call takes effect no earlier than those that
 //! returned before it began, with the reply that the reference gives there.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
 
 use bytes::Bytes;
 use quorate_core::{Entry, EntryKind, GroupId, Index, Membership, NodeId, StateMachine as _};
@@ -32,6 +35,8 @@ struct Book {
     reference: Boxed,
     /// Position `n` is at `n - 1`.
     effects: Vec<Effect>,
+    /// The entries that feeds have delivered.
+    fed: BTreeMap<Index, Entry>,
     history: History,
     /// By the number of the call.
     calls: Vec<Call>,
@@ -88,6 +93,7 @@ impl Ledger {
         let book = Book {
             reference: app.machine.create(),
             effects: Vec::new(),
+            fed: BTreeMap::new(),
             history: History::default(),
             calls: Vec::new(),
             seen: 0,
@@ -143,6 +149,19 @@ impl Ledger {
                 agree(hash, effect.hash),
                 "S6",
                 "after {id}, the state of node {node} differs from that of a replica that applied every command"
+            );
+            Ok(())
+        });
+    }
+
+    /// A node's feed has delivered `entry` where the one at `expected` was due.
+    pub(super) fn fed(&self, node: NodeId, expected: Index, entry: &Entry) {
+        self.check(|book| {
+            let first = book.fed.entry(expected).or_insert_with(|| entry.clone());
+            ensure!(
+                entry.id.index == expected && first == entry,
+                "feed",
+                "a feed of node {node} delivers {entry:?} at {expected}, where the first had {first:?}"
             );
             Ok(())
         });

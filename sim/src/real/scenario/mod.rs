@@ -65,7 +65,14 @@ pub(super) async fn play(run: Arc<Run>, options: Options, custom: Custom) {
         }
         within(&cluster, "not every node serves writes and reads", clients::use_every_node(&cluster)).await?;
         within(&cluster, "the replicas do not converge", converge(&cluster)).await?;
-        within(&cluster, "the hosts do not shut down", cluster.stop()).await
+        let survivor = cluster.members().pop()?;
+        within(&cluster, "the hosts do not shut down", cluster.stop()).await?;
+        if let Err(error) = cluster.force_single(&survivor)
+            && !survivor.rotten.is_set()
+        {
+            run.fail("stop", format!("node {} cannot be recovered alone: {error}", survivor.id));
+        }
+        Some(())
     };
     if recovered.await.is_some() {
         for group in 0..plan.groups {
@@ -87,14 +94,17 @@ async fn within<T>(cluster: &Cluster, what: &str, step: impl Future<Output = T>)
     done
 }
 
-/// Waits until every replica has applied every command. The ledger has compared their states on the way.
+/// Waits until every replica has applied every command and has no snapshot in progress. The ledger has compared
+/// their states on the way.
 async fn converge(cluster: &Cluster) {
     for (group, ledger) in cluster.ledgers.iter().enumerate() {
         for member in cluster.members() {
             loop {
                 if let Some(replica) = member.replica(group)
                     && replica.node.read_stale(|top| top.probe().position()).await == Ok(ledger.len())
+                    && replica.node.snapshot_progress().is_empty()
                 {
+                    cluster.run.digest(&replica.node.snapshot_counts().received_bytes);
                     break;
                 }
                 sleep(20_000).await;

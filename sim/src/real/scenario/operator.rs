@@ -5,12 +5,15 @@
 
 use std::sync::Arc;
 
-use quorate_core::{ChangeOp, Membership, MembershipChange, NodeId, Transition};
+use quorate_core::{ChangeOp, GroupId, Index, Membership, MembershipChange, NodeId, Transition};
+use quorate_runtime_tokio::Host;
 use tokio::task::JoinHandle;
 
 use super::{
     cluster::{Cluster, Member, Mishap, Replica},
+    ledger::Ledger,
     plan::{Chore, Procedure},
+    probe::{Probe, Top},
 };
 use crate::{
     Count,
@@ -30,13 +33,13 @@ pub(super) fn start(cluster: &Arc<Cluster>) -> [JoinHandle<()>; 2] {
 
 async fn do_chores(cluster: Arc<Cluster>) {
     let (run, plan) = (&cluster.run, &cluster.plan);
-    let mut rng = run.rng(Purpose::Operator);
+    let (mut rng, mut groups) = (run.rng(Purpose::Operator), Vec::new());
     while !plan.chores.is_empty() && run.during_faults(rng.exponential(1_000_000)).await {
         let (chore, group) = (rng.pick(&plan.chores), rng.index(plan.groups));
         let Some(any) = cluster.any(group, &mut rng) else { continue };
         let to = rng.chance(0.5).then(|| any.node.id());
         let leader = cluster.leader(group).filter(|_| chore == Chore::Transfer);
-        let Replica { node, process, reopen, .. } = leader.unwrap_or(any);
+        let Replica { node, host, process, reopen, .. } = leader.unwrap_or(any);
         run.note(|| format!("g{} operator: {chore:?} at n{}", group + 1, node.id()));
         // Any of them may fail under faults.
         let done = async {
@@ -52,6 +55,8 @@ async fn do_chores(cluster: Arc<Cluster>) {
                     run.count(Count::Reopened);
                     reopen.set();
                 }
+                Chore::Group if process.lost_state.is_set() => {}
+                Chore::Group => drop(add_and_remove_group(&cluster, &host, &mut groups).await),
                 Chore::SnapshotRot => {
                     let flipped = cluster.servers[0].drive.rot(".snapshot");
                     run.note(|| format!("slot 0 has a flipped bit at {flipped:?}"));
@@ -60,6 +65,38 @@ async fn do_chores(cluster: Arc<Cluster>) {
         };
         process.ended.unless(done).await;
     }
+}
+
+/// A group on one host, and whether it exists, if that is known.
+type ExtraGroup = (NodeId, GroupId, Option<bool>);
+
+/// Also checks that the creations and removals in `known` have lasted. Ends at the first error.
+async fn add_and_remove_group(cluster: &Cluster, host: &Host, known: &mut Vec<ExtraGroup>) -> Option<()> {
+    let (id, stored) = (host.id(), host.groups().await.ok()?);
+    for (_, group, exists) in known.iter().filter(|(node, ..)| *node == id) {
+        if *exists == Some(!stored.contains(group)) {
+            cluster
+                .run
+                .fail("groups", format!("node {id} has lost the creation or removal of group {group}"));
+        }
+    }
+    let group = GroupId(100 + known.len() as u64);
+    known.push((id, group, None));
+    let (.., exists) = known.last_mut()?;
+    host.create(group, Membership::of_voters([id])).await.ok()?;
+    *exists = Some(true);
+
+    let ledger = Ledger::new(&cluster.run, group, &cluster.app);
+    let machine = Top::Plain(Probe::new(cluster.app.machine.create(), ledger, id, 0, None));
+    let node = host.group(group).start(machine).await.ok()?;
+    node.until_applied(Index(1)).await.ok()?;
+    drop(node.snapshot().await);
+    node.shutdown().await;
+
+    *exists = None;
+    host.remove(group).await.ok()?;
+    *exists = Some(false);
+    Some(())
 }
 
 struct Operator {

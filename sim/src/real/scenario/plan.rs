@@ -41,6 +41,10 @@ pub(super) struct Plan {
     pub(super) padding: usize,
     /// Whether leadership is drawn to the node with the highest id.
     pub(super) prefers_leader: bool,
+    pub(super) shutdown_timeout: Duration,
+    pub(super) max_pending: usize,
+    /// A node that reports wrong state hashes to its peers. They must not suspect any other.
+    pub(super) diverged: Option<NodeId>,
 }
 
 /// Something that the operator does to the membership, one at a time.
@@ -67,6 +71,8 @@ pub(super) enum Chore {
     Reclaim,
     /// Restarts one group within its process.
     Reopen,
+    /// Creates another group on one host, uses it, and removes it.
+    Group,
     /// Flips a bit of a snapshot in the first slot. The other servers keep theirs, so it can be repaired.
     SnapshotRot,
 }
@@ -102,6 +108,7 @@ impl Plan {
             (Chore::Snapshot, rng.chance(0.5) && with(Without::Snapshots)),
             (Chore::Reclaim, rng.chance(0.1) && disk && with(Without::Meddling)),
             (Chore::Reopen, rng.chance(0.4) && disk && with(Without::Reopens)),
+            (Chore::Group, rng.chance(0.3) && !snapshot_rot && with(Without::Meddling)),
             (Chore::SnapshotRot, snapshot_rot),
         ];
 
@@ -172,6 +179,9 @@ impl Plan {
             },
             padding,
             prefers_leader: rng.chance(0.2) && mixed && with(Without::Transfers),
+            shutdown_timeout: Duration::from_millis(rng.pick(&[0, 20, 1000])),
+            max_pending: rng.pick(&[2, 1000, 1000, 1000]),
+            diverged: rng.chance(0.1).then_some(NodeId(1)),
         }
     }
 }

@@ -23,6 +23,8 @@ pub(super) struct Probe {
     /// The number of commands and memberships that the state reflects.
     position: u64,
     padding: usize,
+    /// Whether to report a wrong state hash to the runtime.
+    pub(super) is_diverged: bool,
     /// Passes a state machine with its own storage on to the node's next incarnation.
     heir: Option<oneshot::Sender<Boxed>>,
 }
@@ -36,7 +38,7 @@ impl Probe {
         heir: Option<oneshot::Sender<Boxed>>,
     ) -> Self {
         let position = ledger.position(machine.applied().index);
-        Self { machine, ledger, node, position, padding, heir }
+        Self { machine, ledger, node, position, padding, is_diverged: false, heir }
     }
 
     pub(super) const fn position(&self) -> u64 {
@@ -132,7 +134,7 @@ impl StateMachine for Probe {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        self.machine.state_hash()
+        Some(self.machine.state_hash()? ^ u64::from(self.is_diverged))
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {

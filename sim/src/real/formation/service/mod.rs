@@ -20,8 +20,6 @@ mod timers;
 
 use std::sync::{Arc, OnceLock};
 
-use tokio::time::timeout;
-
 use super::{
     PATIENCE,
     hosts::World,
@@ -90,12 +88,7 @@ async fn play(run: Arc<Run>, plan: Plan, application: Application, journal: Arc<
         programs.program(release).clone().start(builder, site)
     };
     let world = World::start(&run, plan, Box::new(launch));
-    let formed = async {
-        while world.running().len() < world.hosts.len() {
-            sleep(POLL).await;
-        }
-    };
-    within_patience(&world, "the cluster has not formed", formed).await;
+    world.until_formed().await;
 
     world.start_faults();
     let done = Arc::new(Flag::default());
@@ -113,18 +106,11 @@ async fn play(run: Arc<Run>, plan: Plan, application: Application, journal: Arc<
     run.note(|| "the faults stop".to_owned());
     run.calm.set();
 
-    within_patience(&world, "the cluster has not recovered", recover(&world, &application)).await;
+    world.within_patience("the cluster has not recovered", recover(&world, &application)).await;
     sleep(AFTERMATH).await;
     done.set();
     check_outcomes(&world, &application).await;
-    within_patience(&world, "the nodes have not shut down", world.stop()).await;
-}
-
-async fn within_patience(world: &World, failure: &str, work: impl Future<Output = ()>) {
-    if timeout(PATIENCE, work).await.is_err() {
-        let state = world.describe().await;
-        world.run.fail("liveness", format!("{failure} after {PATIENCE:?}; {state}"));
-    }
+    world.within_patience("the nodes have not shut down", world.stop()).await;
 }
 
 async fn recover(world: &World, application: &Application) {

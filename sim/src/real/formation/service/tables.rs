@@ -89,6 +89,15 @@ fn deposits(view: &View) -> BTreeSet<u64> {
     view.iter(DEPOSITS).map(|(id, _)| id).collect()
 }
 
+fn scans_agree(view: &View, id: u64) -> bool {
+    let all = deposits(view);
+    let below = view.range(DEPOSITS, ..id).rev().map(|(id, _)| id);
+    let above = view.range(DEPOSITS, id..).map(|(id, _)| id);
+    below.eq(all.range(..id).rev().copied())
+        && above.eq(all.range(id..).copied())
+        && view.contains_key(DEPOSITS, id) == all.contains(&id)
+}
+
 async fn client(
     node: Node<Tables<Ledger>>,
     mut rng: Random,
@@ -105,6 +114,7 @@ async fn client(
     lock(&known).extend(reply.map(|()| id));
     let before = lock(&known).clone();
     let found = node.read(deposits).await?;
+    assert!(node.read_stale(move |view| scans_agree(view, id)).await?, "scans disagree around {id}");
     assert_eq!(before.difference(&found).next(), None, "a read misses a deposit");
     lock(&known).extend(found);
     Ok(())

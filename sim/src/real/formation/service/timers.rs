@@ -38,9 +38,47 @@ struct Alarms {
     leaders: u64,
     /// All random numbers, combined. The simulator compares the replicas' states.
     noise: u64,
+    /// The last note, which snapshots must preserve, and how it was printed when it was sent.
+    note: Option<(Note, String)>,
     has_fired_wrongly: bool,
     has_gone_back: bool,
     has_passed_fence: bool,
+}
+
+/// Values of many shapes. Some need the second encoding.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum Note {
+    Empty,
+    Maybe(Option<Option<()>>),
+    Scalars(i128, f32, f64, bool, char),
+    Nested {
+        list: Vec<Self>,
+        map: BTreeMap<String, (Self, i8)>,
+    },
+    /// Would lose its value on the way, so it must be refused.
+    Lossy(Lossy),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Lossy {
+    #[serde(skip_deserializing)]
+    value: bool,
+}
+
+impl Note {
+    fn draw(rng: &mut Random) -> Self {
+        let bits = rng.bits();
+        match rng.below(4) {
+            0 if rng.chance(0.3) => Self::Lossy(Lossy { value: true }),
+            0 => Self::Empty,
+            1 => Self::Maybe([None, Some(None), Some(Some(()))][bits as usize % 3]),
+            2 => Self::Scalars(-i128::from(bits) << 9, bits as f32, 1.0 / bits as f64, rng.chance(0.5), 'é'),
+            _ => Self::Nested {
+                list: vec![Self::draw(rng)],
+                map: [("key".into(), (Self::draw(rng), -1))].into(),
+            },
+        }
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -61,6 +99,7 @@ enum Command {
     Lead,
     /// Comes from the leader task with this number.
     Act(u64),
+    Note(Note, String),
 }
 
 impl Service for Alarms {
@@ -91,8 +130,13 @@ impl Service for Alarms {
             }
             Command::Lead => self.leaders += 1,
             Command::Act(leader) => self.has_passed_fence |= leader != self.leaders,
+            Command::Note(note, printed) => self.note = Some((note, printed)),
         }
         self.leaders
+    }
+
+    fn is_brief(&self) -> bool {
+        self.events.is_multiple_of(2)
     }
 }
 
@@ -110,6 +154,9 @@ pub(in crate::real) fn alarms(run: &Arc<Run>) -> Application {
         .invariant("time never goes back", |alarms| !alarms.has_gone_back)
         .invariant("time is never ahead", move |alarms| alarms.now <= true_time(&for_clock))
         .invariant("a deposed leader's command is refused", |alarms| !alarms.has_passed_fence)
+        .invariant("values keep their shape", |alarms| {
+            alarms.note.iter().all(|it| format!("{:?}", it.0) == it.1)
+        })
         .eventually("every timer fires", |alarms| alarms.pending.is_empty())
         .client(move |node, rng| client(node, rng, for_clients.clone(), is_quiet))
         .task(move |node, rng| subscriber(node, rng, for_subscribers.clone()))
@@ -120,6 +167,17 @@ pub(in crate::real) fn alarms(run: &Arc<Run>) -> Application {
 async fn client(node: Node<Alarms>, mut rng: Random, run: Arc<Run>, is_quiet: bool) -> quorate::Result<()> {
     if is_quiet {
         sleep(rng.below(8_000_000)).await;
+    }
+    if rng.chance(0.2) {
+        let note = Note::draw(&mut rng);
+        let printed = format!("{note:?}");
+        match node.propose(Command::Note(note, printed.clone())).await {
+            Err(Error::Encode(_)) if printed.contains("Lossy") => {}
+            result => drop(result?),
+        }
+        let (is_ready, status) = (node.is_ready().await, node.status().await);
+        run.digest(&is_ready);
+        assert!(!status.is_diverged, "{status:?}");
     }
     let longest = *rng.pick(&[1, 100_000, 3_000_000, 3_000_000, 15_000_000]).expect("there are items");
     let set = Command::Set { name: rng.bits(), delay: rng.below(longest), sent: run.now() };
