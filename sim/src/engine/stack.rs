@@ -29,14 +29,18 @@ impl Stack {
     /// # Errors
     /// Names the first option that it does not support.
     pub fn check(self, options: &Options) -> Result<(), Unsupported> {
-        let formation =
-            matches!(options.workload.as_deref(), Some("formation" | "upgrade" | "timers" | "tables"));
+        let formation = matches!(
+            options.workload.as_deref(),
+            Some("formation" | "upgrade" | "timers" | "tables" | "server")
+        );
         let why = if self == Self::Model && formation {
-            "is the only one with the formation, upgrade and timers workloads; add --stack real"
+            "is the only one with this workload; add --stack real"
         } else if self == Self::Model {
             return Ok(());
+        } else if options.workload.as_deref() == Some("server") && !cfg!(feature = "server") {
+            "has no server workload in this build; enable the feature `server` of quorate-sim"
         } else if formation && !cfg!(feature = "embed") {
-            "has no formation, upgrade or timers workload in this build; enable the feature `embed` of quorate-sim"
+            "lacks this workload in this build; enable the feature `embed` of quorate-sim"
         } else if !cfg!(feature = "real") {
             "is not in this build; enable the feature `real` of quorate-sim"
         } else if matches!(options.profile, Profile::Drift | Profile::Lies | Profile::Stale) {

@@ -13,6 +13,8 @@ mod env;
 mod formation;
 mod scenario;
 
+#[cfg(feature = "server")]
+pub use formation::server::check_servers;
 #[cfg(feature = "embed")]
 pub use formation::service::AppBuilder;
 #[cfg(feature = "embed")]
@@ -27,6 +29,8 @@ pub(crate) fn run(options: &Options, custom: &Custom, trace: Trace) -> (Result<R
         (Some(application), _) => return formation::service::run(options, trace, |_| application.clone()),
         (None, Some("timers")) => return formation::service::run(options, trace, formation::service::alarms),
         (None, Some("tables")) => return formation::service::run(options, trace, formation::service::ledger),
+        #[cfg(feature = "server")]
+        (None, Some("server")) => return formation::server::run(options, trace),
         (None, Some("formation" | "upgrade")) => return formation::run(options, trace),
         (None, _) => {}
     }

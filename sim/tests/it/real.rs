@@ -81,6 +81,12 @@ fn tables_are_reproducible_and_reach_their_paths() {
 }
 
 #[test]
+fn the_server_is_reproducible_and_reaches_its_paths() {
+    let counts = ["locks acquired", "events watched", "client connections broken"];
+    check_workload("server", short(0), 3, counts);
+}
+
+#[test]
 fn tracing_does_not_change_a_run() {
     let options = Options { nodes: Some(3), duration: Some(2_000_000), ..Options::new(1) };
     let (traced, Trace::Lines(lines)) = Stack::Real.run_traced(&options, Trace::Lines(Vec::new())) else {

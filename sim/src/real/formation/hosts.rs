@@ -5,9 +5,10 @@ use std::sync::{Arc, Mutex};
 use quorate::{Builder, Error, Stopped, cluster::environment::Environment};
 use quorate_runtime_tokio::{BoxFuture, StopReason};
 use quorate_storage_memory::conformance::Disk;
+use tokio::time::timeout;
 
 use super::{
-    DEFEATS, OLD_COPIES, OUTDATED, STATES_LOST,
+    DEFEATS, OLD_COPIES, OUTDATED, PATIENCE, STATES_LOST,
     bank::Ledger,
     disk::{DataDir, delete_store, node_file},
     history::{Directory, History, NodeKey},
@@ -172,8 +173,25 @@ impl World {
         slots.iter().map(|slot| lock(&self.hosts[*slot].state).address.clone()).collect()
     }
 
+    pub(super) async fn until_formed(&self) {
+        let formed = async {
+            while self.running().len() < self.hosts.len() {
+                sleep(operator::POLL).await;
+            }
+        };
+        self.within_patience("the cluster has not formed", formed).await;
+    }
+
+    /// Fails the run unless `work` ends in time.
+    pub(super) async fn within_patience(&self, failure: &str, work: impl Future<Output = ()>) {
+        if timeout(PATIENCE, work).await.is_err() {
+            let state = self.describe().await;
+            self.run.fail("liveness", format!("{failure} after {PATIENCE:?}; {state}"));
+        }
+    }
+
     /// Describes every host, for a liveness violation.
-    pub(super) async fn describe(&self) -> String {
+    async fn describe(&self) -> String {
         let mut parts = Vec::new();
         for (slot, host) in self.hosts.iter().enumerate() {
             let node = lock(&self.history).directory(slot).node();

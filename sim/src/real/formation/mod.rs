@@ -15,6 +15,7 @@
 //! | `lab` | runs copies of the hosts' directories at other addresses |
 //! | `splits` | omits peers and restores backups, and checks that one cluster remains |
 //! | `service` | runs a user's service, or the `timers` or `tables` workload, on the same hosts |
+//! | `server` | runs the coordination server on them, with clients |
 //! | `logs` | copies the nodes' log messages into the trace |
 
 mod bank;
@@ -29,13 +30,13 @@ mod plan;
 mod port;
 mod releases;
 mod rollout;
+#[cfg(feature = "server")]
+pub(super) mod server;
 pub(crate) mod service;
 mod splits;
 mod state_dir;
 
 use std::{sync::Arc, time::Duration};
-
-use tokio::time::timeout;
 
 use super::env::{Run, sleep};
 use crate::{Options, Report, Trace, Violation};
@@ -125,8 +126,5 @@ async fn play(run: Arc<Run>, plan: Plan) {
         bank::use_every_node(&world).await;
         world.stop().await;
     };
-    if timeout(PATIENCE, recovery).await.is_err() {
-        let state = world.describe().await;
-        run.fail("liveness", format!("no working cluster of all hosts after {PATIENCE:?}; {state}"));
-    }
+    world.within_patience("no working cluster of all hosts", recovery).await;
 }

@@ -2,17 +2,17 @@
 
 use std::{any::Any, ops::Deref, pin::Pin, sync::Arc};
 
-use quorate::{Error, MemberInfo, Node, NodeId, Stopped, Typed};
+use quorate::{Error, Node, NodeId, Stopped, Typed};
 use quorate_core::{Frozen, Snapshot};
 use quorate_runtime_tokio::NodeStatus;
 
-type Call<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub(super) type Call<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 #[derive(Clone)]
 pub(super) struct AnyNode(Arc<dyn Handle>);
 
 impl AnyNode {
-    pub(super) fn new<S: Typed>(node: Node<S>) -> Self {
+    pub(super) fn new(node: impl Handle) -> Self {
         Self(Arc::new(node))
     }
 
@@ -21,6 +21,10 @@ impl AnyNode {
     }
 
     pub(super) fn typed<S: Typed>(&self) -> &Node<S> {
+        self.downcast()
+    }
+
+    pub(super) fn downcast<T: Handle>(&self) -> &T {
         (&*self.0 as &dyn Any).downcast_ref().expect("the caller knows the node's release")
     }
 }
@@ -33,6 +37,14 @@ impl Deref for AnyNode {
     }
 }
 
+/// An entry of the member list.
+#[derive(Debug)]
+pub(super) struct Listed {
+    pub(super) id: NodeId,
+    pub(super) address: Option<String>,
+    pub(super) is_voter: bool,
+}
+
 /// The calls that do not depend on the application.
 pub(super) trait Handle: Any + Send + Sync {
     fn id(&self) -> NodeId;
@@ -40,7 +52,7 @@ pub(super) trait Handle: Any + Send + Sync {
     fn version(&self) -> u32;
     fn status(&self) -> Call<'_, Option<NodeStatus>>;
     fn freeze(&self) -> Call<'_, Option<(Snapshot, Box<dyn Frozen>)>>;
-    fn members(&self) -> Call<'_, Result<Vec<MemberInfo>, Error>>;
+    fn members(&self) -> Call<'_, Result<Vec<Listed>, Error>>;
     fn remove_member(&self, id: NodeId) -> Call<'_, Result<(), Error>>;
     fn stopped(&self) -> Call<'_, Stopped>;
     fn shutdown(&self) -> Call<'_, ()>;
@@ -67,8 +79,11 @@ impl<S: Typed> Handle for Node<S> {
         Box::pin(async { self.raft().freeze().await.ok() })
     }
 
-    fn members(&self) -> Call<'_, Result<Vec<MemberInfo>, Error>> {
-        Box::pin(self.members())
+    fn members(&self) -> Call<'_, Result<Vec<Listed>, Error>> {
+        Box::pin(async {
+            let members = self.members().await?.into_iter();
+            Ok(members.map(|it| Listed { id: it.id, address: it.address, is_voter: it.is_voter }).collect())
+        })
     }
 
     fn remove_member(&self, id: NodeId) -> Call<'_, Result<(), Error>> {

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quorate::MemberInfo;
 use quorate_storage_memory::conformance::Disk;
 
 use super::{
@@ -10,6 +9,7 @@ use super::{
     history::NodeKey,
     hosts::{Backup, Mishap, Running, World},
     lab,
+    node::Listed,
     plan::Trouble,
     splits,
 };
@@ -214,7 +214,7 @@ async fn is_whole(world: &World) -> Option<bool> {
     let mut is_whole = running.len() == world.hosts.len();
     for Running { node, key, process, .. } in &running {
         let members = process.ended.unless(node.members()).await?.ok()?;
-        let key_of = |member: &MemberInfo| NodeKey { id: member.id.0, ..*key };
+        let key_of = |member: &Listed| NodeKey { id: member.id.0, ..*key };
         for member in &members {
             let has_moved = member.address.as_ref().is_some_and(|address| !addresses.contains(address));
             let is_intact = |slot| lock(&world.history).intact(slot) == Some(key_of(member));
@@ -225,7 +225,7 @@ async fn is_whole(world: &World) -> Option<bool> {
                 return Some(false);
             }
         }
-        let is_at_home = |member: &MemberInfo| {
+        let is_at_home = |member: &Listed| {
             let host = running.iter().find(|it| it.key == key_of(member));
             host.is_some_and(|host| member.address.as_ref() == addresses.get(host.slot))
         };

@@ -1,0 +1,135 @@
+//! The `server` workload: the coordination server and its Rust client, checked by what the clients observe.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `node` | starts a server, and draws its settings |
+//! | `link` | connections from clients, which break and stall |
+//! | `users` | what all clients share |
+//! | `keys`, `watches` | writes, reads and watches, and the history that they must agree on |
+//! | `locks`, `leases` | locks, elections, and the lifetime of leases |
+//! | `queues`, `streams` | messages and long polls |
+//! | `permissions` | a user whose permissions are revoked |
+//! | `noise` | random requests of every shape |
+//! | `admin` | compaction, alarms and maintenance |
+
+mod admin;
+mod keys;
+mod leases;
+mod link;
+mod locks;
+mod node;
+mod noise;
+mod permissions;
+mod queues;
+mod streams;
+mod users;
+mod watches;
+
+use std::sync::Arc;
+
+use futures_util::future::join;
+use quorate_coord_api::support::system;
+use tokio::task::JoinHandle;
+
+use super::{
+    disk::true_time,
+    hosts::World,
+    operator,
+    plan::{Plan, Trouble},
+    simulate,
+};
+use crate::{
+    Options, Report, Trace, Violation,
+    real::env::{Run, sleep},
+    rng::Purpose,
+};
+use node::Settings;
+use users::{Servers, Users};
+
+/// How long the clients go on after the cluster has recovered, in µs.
+const AFTERMATH: u64 = 1_000_000;
+
+pub(in crate::real) fn run(options: &Options, trace: Trace) -> (Result<Report, Violation>, Trace) {
+    let mut simulation = None;
+    simulate(options.seed, trace, |run| {
+        let mut rng = run.rng(Purpose::Driver);
+        simulation = Some(system::simulate(true_time(&run), Box::new(move || rng.next())));
+        let mut plan = Plan::for_service(options, false);
+        if plan.troubles.contains(&Trouble::Wipe) {
+            plan.troubles.extend([Trouble::LoseStore, Trouble::OldCopy]);
+        }
+        play(run, plan, Settings::draw(options))
+    })
+}
+
+async fn play(run: Arc<Run>, plan: Plan, settings: Settings) {
+    run.note(|| format!("{plan:?} {settings:?}"));
+    let shared_run = run.clone();
+    let launch = move |builder, _, _, process| {
+        Box::pin(node::start(builder, settings, shared_run.clone(), process)) as _
+    };
+    let world = World::start(&run, plan, Box::new(launch));
+    world.until_formed().await;
+    let users = Users::new(&run, Servers::Simulated(world.clone()), settings);
+    world.within_patience("authentication is not enabled", permissions::enable(&users)).await;
+
+    world.start_faults();
+    let clients = run.spawn(use_servers(users.clone()));
+    run.spawn(admin::run(users.clone()));
+    run.spawn(noise::run(users.clone()));
+    sleep(world.plan.duration).await;
+    run.note(|| "the faults stop".to_owned());
+    run.calm.set();
+
+    world.within_patience("the cluster has not recovered", operator::until_whole(&world)).await;
+    world.within_patience("an alarm remains", admin::make_room(&users)).await;
+    // By now, every node is due to ask its peers for the time again.
+    sleep(2_000_000).await;
+    users.finish("the check of the clocks", streams::check_clocks(&users)).await;
+    wind_down(&users, clients).await;
+    if users.rng().chance(0.03) {
+        join(queues::check_deduplication(&users), streams::check_idempotency(&users)).await;
+    }
+    users.finish("the last checks", admin::check_replicas(&users)).await;
+    world.within_patience("the nodes have not shut down", world.stop()).await;
+}
+
+/// Runs the same clients in real time, against real servers that suffer faults until `healed` completes.
+///
+/// # Errors
+/// If the clients observe a violation.
+pub fn check_servers(
+    seed: u64,
+    endpoints: Vec<String>,
+    healed: impl Future<Output = ()> + Send + 'static,
+) -> Result<Report, Violation> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let scenario = move |run: Arc<Run>| async move {
+        let users = Users::new(&run, Servers::Real(endpoints), Settings::of_real_servers());
+        let clients = run.spawn(use_servers(users.clone()));
+        healed.await;
+        run.calm.set();
+        wind_down(&users, clients).await;
+    };
+    Run::on(&runtime.expect("the process has file descriptors left"), seed, Trace::Off, scenario).0
+}
+
+async fn use_servers(users: Arc<Users>) {
+    tokio::join!(
+        biased;
+        keys::run(users.clone()),
+        locks::run(users.clone()),
+        leases::run(users.clone()),
+        queues::run(users.clone()),
+        streams::run(users.clone()),
+        permissions::run(users.clone()),
+    );
+}
+
+/// Lets the clients finish their last rounds and checks, once the cluster has recovered.
+async fn wind_down(users: &Users, clients: JoinHandle<()>) {
+    users.settle();
+    sleep(AFTERMATH).await;
+    users.done.set();
+    drop(clients.await);
+}

@@ -1,0 +1,250 @@
+//! Readers see a stream's entries once and in order, a group hands out each entry once, and a long poll is woken.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{FutureExt as _, future::join};
+use quorate_coord_client::{
+    Error, Result,
+    messaging::{Entry, EntryId, Stream},
+    pb::messaging::{self as pb, operation::Target, outcome, stream_operation::Action},
+};
+
+use super::{super::disk::true_time, leases::LATENESS, users::Users};
+use crate::real::env::{lock, sleep};
+
+const APPENDED: &str = "entries appended";
+const RECOVERED: &str = "pending entries read";
+
+const STREAM: &str = "events";
+const GROUP: &str = "group";
+
+#[derive(Default)]
+struct Ledger {
+    /// The outcome of each append, by its value.
+    appends: BTreeMap<Bytes, Result<EntryId>>,
+    /// The highest id that was acknowledged.
+    latest: EntryId,
+    /// The consumer that has each entry.
+    owners: BTreeMap<EntryId, String>,
+    /// All consumers, and whether the outcome of one of their reads is unknown.
+    consumers: BTreeMap<String, bool>,
+    acknowledged: BTreeSet<EntryId>,
+    read: Vec<Entry>,
+}
+
+struct Streams {
+    users: Arc<Users>,
+    ledger: Mutex<Ledger>,
+}
+
+pub(super) async fn run(users: Arc<Users>) {
+    let streams = Arc::new(Streams { users: users.clone(), ledger: Mutex::default() });
+    let stream = streams.stream();
+    users.insist("create group", || stream.create_group(GROUP, Some(EntryId::ZERO))).await;
+    let others =
+        [streams.clone().append().boxed(), streams.clone().append().boxed(), streams.clone().read().boxed()];
+    let consumers = [(); 2].map(|()| streams.clone().consume().boxed());
+    users.together("users of a stream", others.into_iter().chain(consumers)).await;
+    users.finish("the last reads of a stream", streams.verify()).await;
+}
+
+impl Streams {
+    fn stream(&self) -> Stream {
+        self.users.client().stream(STREAM)
+    }
+
+    async fn append(self: Arc<Self>) {
+        let (users, stream, mut rng) = (&self.users, self.stream(), self.users.rng());
+        while users.pause(&mut rng).await {
+            let (value, floor) = (format!("{:x}", rng.next()), lock(&self.ledger).latest);
+            let result = stream.append([("value", value.clone())]).await;
+            let mut ledger = lock(&self.ledger);
+            ledger.appends.insert(value.into(), result.clone());
+            let Some(id) = users.allow("append", result) else { continue };
+            users.run.add_named(APPENDED, 1);
+            users.require("stream", id > floor, || format!("an entry gets the id {id} after {floor}"));
+            ledger.latest = ledger.latest.max(id);
+        }
+    }
+
+    async fn read(self: Arc<Self>) {
+        let (users, stream, mut rng) = (&self.users, self.stream(), self.users.rng());
+        while users.pause(&mut rng).await {
+            let (after, floor) = {
+                let ledger = lock(&self.ledger);
+                (ledger.read.last().map_or(EntryId::ZERO, |entry| entry.id), ledger.latest)
+            };
+            let read = stream.read(after, rng.below(4), Duration::from_millis(rng.pick(&[0, 2000]))).await;
+            let Some(entries) = users.allow("read", read) else { continue };
+            users.require("stream", floor <= after || !entries.is_empty(), || {
+                format!("a read misses {floor}")
+            });
+            lock(&self.ledger).read.extend(entries);
+        }
+    }
+
+    async fn consume(self: Arc<Self>) {
+        let (users, stream, mut rng) = (&self.users, self.stream(), self.users.rng());
+        let mut name = format!("{:x}", rng.next());
+        while users.pause(&mut rng).await {
+            if rng.chance(0.2) {
+                name = format!("{:x}", rng.next());
+            }
+            let consumer = stream.consumer(GROUP, name.clone());
+            let (is_new, gone) = (rng.chance(0.7), lock(&self.ledger).acknowledged.clone());
+            let wait = Duration::from_millis(rng.pick(&[0, 2000]));
+            let read =
+                if is_new { consumer.read(2, wait).await } else { consumer.pending(EntryId::ZERO, 3).await };
+            let is_unknown = is_new && read.as_ref().is_err_and(|error| !error.nothing_done());
+            *lock(&self.ledger).consumers.entry(name.clone()).or_default() |= is_unknown;
+            let ids = Vec::from_iter(users.allow("read group", read).iter().flatten().map(|entry| entry.id));
+            users.run.add_named(RECOVERED, if is_new { 0 } else { ids.len() as u64 });
+            for id in &ids {
+                users.require("stream", !gone.contains(id), || format!("{name} gets the acknowledged {id}"));
+                self.hand_out(*id, &name, is_new);
+            }
+            if !ids.is_empty()
+                && rng.chance(0.7)
+                && users.allow("acknowledge", consumer.acknowledge(ids.clone()).await).is_some()
+            {
+                lock(&self.ledger).acknowledged.extend(ids);
+            }
+        }
+    }
+
+    /// Records that a consumer has an entry, either as a new or as a pending one.
+    fn hand_out(&self, id: EntryId, name: &str, is_new: bool) {
+        let mut ledger = lock(&self.ledger);
+        let earlier = ledger.owners.insert(id, name.to_owned());
+        let is_right = match &earlier {
+            Some(earlier) => earlier == name && !is_new,
+            None => is_new || ledger.consumers[name],
+        };
+        self.users.require("stream", is_right, || {
+            format!("{name} has {id} (new: {is_new}), which was delivered to {earlier:?}")
+        });
+    }
+
+    async fn verify(&self) {
+        let (users, stream) = (&self.users, self.stream());
+        let all = users.insist("range", || stream.range(.., 0)).await;
+        let consumer = stream.consumer(GROUP, "last");
+        users.insist("read group", || consumer.read(0, Duration::ZERO)).await;
+        lock(&self.ledger).consumers.insert("last".to_owned(), true);
+        let names = Vec::from_iter(lock(&self.ledger).consumers.keys().cloned());
+        let mut pending = BTreeSet::new();
+        for name in names {
+            let consumer = stream.consumer(GROUP, name.clone());
+            for entry in users.insist("pending", || consumer.pending(EntryId::ZERO, 0)).await {
+                self.hand_out(entry.id, &name, false);
+                pending.insert(entry.id);
+            }
+        }
+        check_claims(users, pending).await;
+        {
+            let ledger = lock(&self.ledger);
+            users.require("stream", all.starts_with(&ledger.read), || {
+                "a reader has seen other entries".into()
+            });
+            users.require("stream", all.iter().all(|it| ledger.owners.contains_key(&it.id)), || {
+                "the group has lost an entry".into()
+            });
+            for (value, result) in &ledger.appends {
+                let ids =
+                    Vec::from_iter(all.iter().filter(|it| it.get("value") == Some(value)).map(|it| it.id));
+                let is_right = match result {
+                    Ok(id) => ids == [*id],
+                    Err(error) => ids.len() <= usize::from(matches!(error, Error::OutcomeUnknown(_))),
+                };
+                users.require("stream", is_right, || {
+                    format!("an append ends with {result:?}, and has the ids {ids:?}")
+                });
+            }
+        }
+
+        let (began, wait, last) =
+            (users.run.now(), Duration::from_secs(20), all.last().map_or(EntryId::ZERO, |it| it.id));
+        let reader = self.stream();
+        let polls = join(
+            users.insist("long poll", || reader.read(last, 1, wait)),
+            users.insist("long poll", || consumer.read(1, wait)),
+        );
+        let append = async {
+            sleep(500_000).await;
+            users.insist("append", || stream.append([("value", "last")])).await
+        };
+        join(polls, append).await;
+        users.require("stream", users.run.now() < began + LATENESS, || {
+            format!("a long poll from {began} µs is not woken")
+        });
+    }
+}
+
+/// Checks that a consumer can take over all pending entries, but none before it has been idle for long enough.
+async fn check_claims(users: &Users, pending: BTreeSet<EntryId>) {
+    // A host whose clock is a day behind trusts it while it reaches only one peer.
+    for (min_idle_ms, expected) in [(2 * 86_400_000, BTreeSet::new()), (0, pending)] {
+        let (group, consumer) = (GROUP.into(), "heir".into());
+        let claim = pb::ClaimIdle { group, consumer, min_idle_ms, limit: 100_000, ..Default::default() };
+        let entries = execute(users, STREAM, Action::ClaimIdle(claim)).await.entries;
+        let claimed = BTreeSet::from_iter(
+            entries.iter().filter_map(|it| it.id).map(|id| EntryId::new(id.ms, id.sequence)),
+        );
+        users.require("stream", claimed == expected, || {
+            format!("a claim takes {claimed:?}, not {expected:?}")
+        });
+    }
+}
+
+/// Checks that an idempotency key is remembered for 100 seconds, and then forgotten.
+pub(super) async fn check_idempotency(users: &Users) {
+    let append = pb::Append {
+        fields: vec![pb::Field::default()],
+        producer: "producer".into(),
+        idempotency_key: "key".into(),
+        ..Default::default()
+    };
+    let mut ids = Vec::new();
+    for pause in [0, 80_000_000, 30_000_000] {
+        sleep(pause).await;
+        ids.push(execute(users, "idempotent", Action::Append(append.clone())).await.id);
+    }
+    users.require("stream", ids[0] == ids[1] && ids[1] != ids[2], || {
+        format!("a duplicate has the ids {ids:?}")
+    });
+}
+
+/// Checks that no server of a whole cluster takes a wrong clock's time for an id.
+pub(super) async fn check_clocks(users: &Users) {
+    for slot in users.slots() {
+        let stream = users.client_beside(slot).stream(format!("clock {slot}"));
+        let id = users.insist("append", || stream.append([("value", "")])).await;
+        let error = true_time(&users.run).abs_diff(Duration::from_millis(id.milliseconds()));
+        users.require("stream", error < Duration::from_secs(60), || {
+            format!("the id {id} is off by {error:?}")
+        });
+    }
+}
+
+/// Performs an operation for which the client has no method.
+async fn execute(users: &Users, stream: &'static str, action: Action) -> pb::StreamResult {
+    let target = Target::Stream(pb::StreamOperation { stream: stream.into(), action: Some(action) });
+    let request =
+        pb::ExecuteRequest { operations: vec![pb::Operation { target: Some(target) }], ..Default::default() };
+    let client = users.client();
+    match users
+        .insist("execute", || client.run(request.clone()))
+        .await
+        .outcomes
+        .pop()
+        .and_then(|it| it.result)
+    {
+        Some(outcome::Result::Stream(result)) => result,
+        other => panic!("{request:?} has the result {other:?}"),
+    }
+}
