@@ -352,12 +352,16 @@ impl Node {
     }
 }
 
+pub(crate) fn client_url(place: usize) -> String {
+    format!("http://{}:{CLIENT_PORT}", Net::address(place))
+}
+
 /// A connection to a node's clients' port, made when it is used, and again when it is lost.
 ///
 /// # Errors
 /// If there is no such node.
 pub fn channel(place: usize) -> Result<Channel> {
-    let endpoint = Endpoint::from_shared(format!("http://{}:{CLIENT_PORT}", Net::address(place)))?;
+    let endpoint = Endpoint::from_shared(client_url(place))?;
     Ok(endpoint.connect_timeout(Duration::from_millis(500)).tcp_nodelay(true).connect_lazy())
 }
 

@@ -1,13 +1,15 @@
 //! Injects each kind of fault in turn, and checks the client history.
 
-use std::{fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use anyhow::{Context as _, Result};
 use quorate_coord::pb::etcdserverpb::PutRequest;
+use quorate_sim::check_servers;
+use tokio::{sync::oneshot, task::spawn_blocking};
 
 use super::{Common, Report};
 use crate::{
-    cluster::{Cluster, ELECTION_TIMEOUT, kv},
+    cluster::{Cluster, ELECTION_TIMEOUT, client_url, kv},
     faults::{Bag, Kind},
     history::{recovery, span},
     judge::{Verdict, judge},
@@ -59,6 +61,8 @@ pub struct Outcome {
     pub traffic: Traffic,
     /// The judgement.
     pub verdict: Verdict,
+    /// What the clients of locks, watches and queues have counted.
+    pub observed: BTreeMap<&'static str, u64>,
     strict: bool,
 }
 
@@ -101,13 +105,14 @@ pub async fn run(options: &Options) -> Result<Outcome> {
     let mut cluster = Cluster::start(&options.common, "").await?;
     let first_term = cluster.term().await;
     let load = Load::start(&LoadOptions {
-        clients: options.clients,
-        nodes: (0..nodes).collect(),
         pause: options.pause,
         timeout: Duration::from_millis(1_500),
-        seed,
-        first_key: 0,
+        ..LoadOptions::new(&options.common, options.clients)
     })?;
+    let (heal, healed) = oneshot::channel::<()>();
+    let endpoints = (0..nodes).map(client_url).collect();
+    let users =
+        spawn_blocking(move || check_servers(seed, endpoints, async { healed.await.unwrap_or_default() }));
     tokio::time::sleep(options.calm).await;
     let mut bag = Bag::new(seed);
     let mut times: Vec<Times> = Vec::new();
@@ -135,6 +140,12 @@ pub async fn run(options: &Options) -> Result<Outcome> {
     let everybody: Vec<usize> = (0..nodes).collect();
     let ops = load.finish(&everybody).await.with_context(|| cluster.logs(40))?;
     let mut verdict = judge(&ops);
+    drop(heal);
+    let mut observed = BTreeMap::new();
+    match users.await? {
+        Ok(report) => observed.extend(report.counts.iter().filter(|(_, count)| *count > 0)),
+        Err(violation) => verdict.violations.push(violation.to_string()),
+    }
     if let Err(error) = cluster.wait_for_agreement(Duration::from_secs(20)).await {
         verdict.violations.push(error.to_string());
     }
@@ -169,6 +180,7 @@ pub async fn run(options: &Options) -> Result<Outcome> {
         strikes,
         traffic: cluster.net.traffic(),
         verdict,
+        observed,
         strict,
     })
 }
@@ -189,12 +201,11 @@ async fn write(nodes: usize) -> Result<()> {
 
 impl Report for Outcome {
     fn failures(&self) -> Vec<String> {
-        let mut failures = self.verdict.violations.clone();
-        if self.verdict.undecided > 0 {
-            failures.push(format!("{} keys could not be decided", self.verdict.undecided));
-        }
-        if self.verdict.answered == 0 {
-            failures.push("no request was answered".to_owned());
+        let mut failures = self.verdict.failures();
+        for name in ["locks acquired", "events watched", "messages delivered"] {
+            if self.verdict.violations.is_empty() && !self.observed.contains_key(name) {
+                failures.push(format!("there were no {name}"));
+            }
         }
         for Strike { kind, elections, served_ms, .. } in &self.strikes {
             if served_ms.is_none() {
@@ -235,6 +246,8 @@ impl fmt::Display for Outcome {
         }
         let Verdict { requests, answered, refused, unknown, linearizable, undecided, violations } =
             &self.verdict;
+        let observed = Vec::from_iter(self.observed.iter().map(|(name, count)| format!("{name}: {count}")));
+        writeln!(f, "{}", observed.join(", "))?;
         let Traffic { passed, cut, lost } = self.traffic;
         writeln!(
             f,
