@@ -140,6 +140,7 @@ class Simulator:
         used = {mutant.header.get(key) for mutant in mutants for key in ("stack", "workload")}
         embed = {"formation", "upgrade", "timers", "tables"}
         needs = {"real": {"real"}, "coord": {"coord", "leases", "messaging"}, "embed": embed}
+        needs["server"] = {"server"}
         features = ",".join(feature for feature, values in needs.items() if used & values)
         return ["build", "--release", "-p", "quorate-sim", "--no-default-features", "--features", features]
 

@@ -41,7 +41,8 @@ opt-level = 2
 opt-level = 2
 """
 
-# Appended to the core's crate root, which every mutated crate depends on.
+# Every mutated crate depends on the core, except the client.
+SELECTOR_ROOTS = ["core/src/lib.rs", "coord/client/src/lib.rs"]
 SELECTOR = f"""
 extern crate self as quorate_core;
 
@@ -146,8 +147,8 @@ class Schema:
                     self.arms.append((file, range(first, text.count("\n") + 1), mutant))
                 text += f"_ => {arm.format(original.body)} }} }}"
             self.texts[file] = text
-        root = "core/src/lib.rs"
-        self.texts[root] = self.texts.get(root, (ROOT / root).read_text()) + SELECTOR
+        for root in SELECTOR_ROOTS:
+            self.texts[root] = self.texts.get(root, (ROOT / root).read_text()) + SELECTOR
 
     def blame(self, error: BuildError) -> list[Mutant]:
         """Returns the mutants that may have caused the error."""
