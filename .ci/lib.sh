@@ -74,14 +74,14 @@ need_grpcio() {
     need_python grpcio grpcio==1.85.1 grpcio-tools==1.85.1
 }
 
-# need_conda PROGRAM PACKAGE VERSION: installs the conda-forge package into the target directory, and puts its
-# programs first on PATH.
+# need_conda PROGRAM PACKAGE VERSION [PACKAGE...]: installs the conda-forge packages into the target directory, and
+# puts their programs first on PATH.
 need_conda() {
     local prefix
     prefix=$(target_dir conda)/$2-$3
     if [[ ! -x $prefix/bin/$1 ]]; then
         command -v micromamba >/dev/null || skip "micromamba is not on PATH; it is needed to install $1"
-        micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$2=$3" ||
+        micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$2=$3" "${@:4}" ||
             skip "cannot install $2 $3 from conda-forge"
     fi
     PATH=$prefix/bin:$PATH
