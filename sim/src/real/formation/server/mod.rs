@@ -83,14 +83,16 @@ async fn play(run: Arc<Run>, plan: Plan, settings: Settings) {
 
     world.within_patience("the cluster has not recovered", operator::until_whole(&world)).await;
     world.within_patience("an alarm remains", admin::make_room(&users)).await;
-    // By now, every node is due to ask its peers for the time again.
-    sleep(2_000_000).await;
-    users.finish("the check of the clocks", streams::check_clocks(&users)).await;
     wind_down(&users, clients).await;
     if users.rng().chance(0.03) {
         join(queues::check_deduplication(&users), streams::check_idempotency(&users)).await;
     }
     users.finish("the last checks", admin::check_replicas(&users)).await;
+    if let Some(clock) = world.plan.wrong_clock.filter(|clock| !clock.is_fast) {
+        users
+            .finish("the check of a slow clock", streams::check_slow_clock(&users, &world, clock.slot))
+            .await;
+    }
     world.within_patience("the nodes have not shut down", world.stop()).await;
 }
 

@@ -9,12 +9,16 @@ use std::{
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::join};
 use quorate_coord_client::{
-    Error, Result,
+    Error, Get, Result,
     messaging::{Entry, EntryId, Stream},
     pb::messaging::{self as pb, operation::Target, outcome, stream_operation::Action},
 };
 
-use super::{super::disk::true_time, leases::LATENESS, users::Users};
+use super::{
+    super::{disk::true_time, hosts::World, operator},
+    leases::LATENESS,
+    users::Users,
+};
 use crate::real::env::{lock, sleep};
 
 const APPENDED: &str = "entries appended";
@@ -219,16 +223,29 @@ pub(super) async fn check_idempotency(users: &Users) {
     });
 }
 
-/// Checks that no server of a whole cluster takes a wrong clock's time for an id.
-pub(super) async fn check_clocks(users: &Users) {
-    for slot in users.slots() {
-        let stream = users.client_beside(slot).stream(format!("clock {slot}"));
-        let id = users.insist("append", || stream.append([("value", "")])).await;
-        let error = true_time(&users.run).abs_diff(Duration::from_millis(id.milliseconds()));
-        users.require("stream", error < Duration::from_secs(60), || {
-            format!("the id {id} is off by {error:?}")
-        });
-    }
+/// Checks that a server does not use its slow clock for an id, even if it last asked its peers during a partition.
+pub(super) async fn check_slow_clock(users: &Users, world: &World, slot: usize) {
+    // A new process knows nothing of its peers' clocks.
+    operator::end(world, slot, &mut users.rng());
+    operator::until_whole(world).await;
+    let client = users.client_beside(slot);
+    users.insist("log in", || client.run(Get::key("none"))).await;
+
+    // The one peer that is left cannot show whose clock is wrong.
+    let others = users.slots().filter(|other| *other != slot).skip(1);
+    let links = Vec::from_iter(others.flat_map(|other| [(slot, other), (other, slot)]));
+    world.network.set_cut(&links, true);
+    sleep(3_000_000).await;
+    users.allow("append", client.stream("cut off").append([("value", "")]).await);
+    world.network.set_cut(&links, false);
+    operator::until_whole(world).await;
+    // The server asks its peers no more often than this.
+    sleep(2_000_000).await;
+
+    let stream = client.stream("healed");
+    let id = users.insist("append", || stream.append([("value", "")])).await;
+    let error = true_time(&users.run).abs_diff(Duration::from_millis(id.milliseconds()));
+    users.require("stream", error < Duration::from_secs(60), || format!("the id {id} is off by {error:?}"));
 }
 
 /// Performs an operation for which the client has no method.
