@@ -394,6 +394,11 @@ impl Cluster {
         Recording::to_sink(move |bytes| lock(&notes).extend_from_slice(bytes))
     }
 
+    /// Returns whether the operator flips bits in this member's snapshots.
+    pub(super) fn has_snapshot_rot(&self, member: &Member) -> bool {
+        member.server.slot == 0 && self.plan.chores.contains(&Chore::SnapshotRot)
+    }
+
     /// Ends a process after an error, which is a violation unless an injected fault explains it.
     fn failed(&self, member: &Member, process: &Process, cause: Cause, error: &dyn Error) {
         if !process.is_alive() {
@@ -401,7 +406,6 @@ impl Cluster {
         }
         let what = format!("node {} fails: {error}", member.id);
         self.run.note(|| what.clone());
-        let snapshot_rot = member.server.slot == 0 && self.plan.chores.contains(&Chore::SnapshotRot);
         match cause {
             Cause::Mismatch if member.lost_state.is_set() => member.refused.set(),
             Cause::Mismatch => {
@@ -412,7 +416,7 @@ impl Cluster {
                 self.run.count(Count::Damaged);
                 member.refused.set();
             }
-            Cause::Snapshot if snapshot_rot => {}
+            Cause::Snapshot if self.has_snapshot_rot(member) => {}
             Cause::Panic => self.run.fail("panic", what),
             Cause::Storage | Cause::Snapshot | Cause::Other => self.run.fail("stop", what),
         }

@@ -69,6 +69,7 @@ pub(super) async fn play(run: Arc<Run>, options: Options, custom: Custom) {
         within(&cluster, "the hosts do not shut down", cluster.stop()).await?;
         if let Err(error) = cluster.force_single(&survivor)
             && !survivor.rotten.is_set()
+            && !cluster.has_snapshot_rot(&survivor)
         {
             run.fail("stop", format!("node {} cannot be recovered alone: {error}", survivor.id));
         }
