@@ -10,7 +10,7 @@ use crate::{
     request::Shared,
     types::{
         error::{StopReason, Stopped},
-        status::Leadership,
+        status::{Leadership, Progress},
     },
 };
 
@@ -80,7 +80,7 @@ impl<S: StateMachine> ShutdownGuard<S> {
         let Shared { leadership, progress, leader_changed, .. } = &*self.shared;
         let none = Leadership { leader: None, role: RoleKind::Follower, ..leadership.get() };
         leadership.update(none);
-        progress.update(crate::Progress { leadership: none, ..progress.get() });
+        progress.update(Progress { leadership: none, ..progress.get() });
         leader_changed.notify_waiters();
     }
 
