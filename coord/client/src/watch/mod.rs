@@ -4,6 +4,7 @@ mod hub;
 
 use std::{
     collections::VecDeque,
+    fmt,
     pin::Pin,
     task::{Context, Poll, ready},
 };
@@ -32,7 +33,6 @@ pub struct Changes {
 /// [`Error::ClusterChanged`](super::Error::ClusterChanged) if the cluster was restored or replaced.
 ///
 /// Dropping the watcher cancels the watch.
-#[derive(Debug)]
 pub struct Watcher {
     revision: i64,
     /// Changes from the last response that have not been returned yet.
@@ -40,6 +40,12 @@ pub struct Watcher {
     answers: mpsc::Receiver<Result<VecDeque<Changes>>>,
     /// Notifies the hub when the watcher is dropped.
     _guard: hub::CancelGuard,
+}
+
+impl fmt::Debug for Watcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watcher").field("revision", &self.revision).finish_non_exhaustive()
+    }
 }
 
 impl Watcher {
