@@ -8,7 +8,7 @@ use std::{
 };
 
 use hyper_util::rt::TokioIo;
-use quorate_coord_api::support::{executor::ConnectionExecutor, tls_advice::explain};
+use quorate_coord_api::support::{executor::ConnectionExecutor, system::is_simulated, tls_advice::explain};
 use tokio::{
     io::DuplexStream,
     net::{TcpStream, lookup_host},
@@ -90,6 +90,10 @@ impl Node {
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
+        if is_simulated() {
+            // h2 forgets a reset stream by the real clock.
+            transport = transport.http2_reset_stream_duration(Duration::MAX);
+        }
         if endpoint.is_tls() {
             let config = options.tls.as_ref().map_or_else(|| Tls::new().config(), Tls::config)?;
             transport = transport.tls_config(config).map_err(|error| wrong(&error))?;

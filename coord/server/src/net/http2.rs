@@ -20,7 +20,7 @@ use h2::{
 use http::{Request, Response, header};
 use http_body::{Body, Frame};
 use hyper::rt::Executor as _;
-use quorate_coord_api::support::executor::ConnectionExecutor;
+use quorate_coord_api::support::{executor::ConnectionExecutor, system::is_simulated};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{sleep, timeout},
@@ -75,7 +75,12 @@ pub(crate) async fn serve(
     executor: &ConnectionExecutor,
     stops: impl Future<Output = ()> + Send,
 ) -> Result<(), h2::Error> {
-    let mut connection = Builder::new()
+    let mut builder = Builder::new();
+    if is_simulated() {
+        // h2 forgets a reset stream by the real clock.
+        builder.reset_stream_duration(Duration::MAX);
+    }
+    let mut connection = builder
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_concurrent_streams(MAX_STREAMS)
