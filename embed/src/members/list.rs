@@ -46,6 +46,17 @@ impl MemberList {
     /// # Errors
     /// If the update is rejected. The list is then unchanged.
     pub fn apply(&mut self, update: &Update) -> Result<Receipt, MembershipError> {
+        let mut next = self.clone();
+        let receipt = next.change(update)?;
+        // A snapshot with an invalid list could not be restored.
+        if !next.is_valid() {
+            return Err(MembershipError::Invalid("a node id or request number is out of range".into()));
+        }
+        *self = next;
+        Ok(receipt)
+    }
+
+    fn change(&mut self, update: &Update) -> Result<Receipt, MembershipError> {
         let is_ours = update.cluster != 0 && update.cluster == self.cluster;
         match &update.change {
             Some(Change::Initialize(raft)) => self.initialize(update.cluster, raft),
@@ -292,6 +303,24 @@ mod tests {
             requests: 4,
             pending: Some(Request { number: 4, kind: Kind::Remove.into(), id: 3, peer_urls: vec![] }),
             outcomes: [2, 3].map(|number| Outcome { number, ..Outcome::default() }).into(),
+        }
+    }
+
+    #[test]
+    fn rejects_updates_that_would_make_the_list_invalid() {
+        let initialize = |id, next_id| {
+            Change::Initialize(RaftMembers { index: 10, voters: vec![id], learners: vec![], next_id })
+        };
+        let add = Request { kind: Kind::Add.into(), peer_urls: vec!["c".into()], ..Request::default() };
+        for (before, change) in [
+            (valid(), initialize(0, 6)),
+            (valid(), initialize(6, 6)),
+            (MemberList { next_id: u64::MAX, pending: None, ..valid() }, Change::Request(add)),
+        ] {
+            let mut list = before.clone();
+            let result = list.apply(&Update { cluster: 7, term: 0, change: Some(change) });
+            assert!(matches!(result, Err(MembershipError::Invalid(_))), "{result:?}");
+            assert_eq!(list, before);
         }
     }
 
