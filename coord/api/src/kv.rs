@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_said_as_etcd_does() {
+    fn ranges_use_etcds_encoding() {
         let of = |request: Get| (request.key.to_vec(), request.range_end.to_vec());
         assert_eq!(of(Get::key("a")), (b"a".to_vec(), vec![]));
         assert_eq!(of(Get::range("a", "c")), (b"a".to_vec(), b"c".to_vec()));

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_said_is_decided_once() {
+    fn the_tls_default_applies_only_without_a_scheme() {
         let of = |text: &str, tls| text.parse::<Endpoint>().unwrap().decided(tls).is_tls();
         assert_eq!([of("a:1", true), of("a:1", false)], [true, false]);
         assert_eq!([of("http://a:1", true), of("https://a:1", false)], [false, true]);

@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_may_be_sent_again_goes_to_the_next_after_any_failure_of_the_node() {
+    async fn an_idempotent_request_is_retried_after_any_node_failure() {
         for failure in
             [unavailable("etcdserver: request timed out"), unavailable("etcdserver: no leader"), Step::Hangs]
         {
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_write_goes_to_the_next_only_if_it_was_not_taken() {
+    async fn a_write_is_retried_only_if_it_was_not_applied() {
         assert_eq!(ask(false, [unavailable("etcdserver: no leader"), Step::Answers(7)]).await, (Ok(7), 0));
         let unsure = [
             unavailable("etcdserver: request timed out"),
@@ -462,14 +462,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_every_node_would_refuse_is_not_sent_again() {
+    async fn an_invalid_request_is_not_retried() {
         let refusal = Step::Says(Status::invalid_argument("etcdserver: key is not provided"));
         let (answer, left) = ask(true, [refusal, Step::Answers(7)]).await;
         assert_eq!((answer.unwrap_err().to_string().as_str(), left), ("etcdserver: key is not provided", 1));
     }
 
     #[tokio::test]
-    async fn a_refused_connection_is_passed_over_and_named_at_the_end() {
+    async fn refused_connections_are_skipped_and_then_reported() {
         let gone = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let endpoints = [gone.to_string(), format!("localhost:{}", gone.port())];
         let endpoints = endpoints.map(|endpoint| endpoint.parse().unwrap()).into();
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn why_a_node_refuses_is_told_before_that_others_are_gone() {
+    async fn a_nodes_error_is_reported_in_preference_to_connection_errors() {
         let there = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let gone = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let endpoints = [there.local_addr().unwrap(), gone].map(|at| at.to_string().parse().unwrap()).into();
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn certificates_are_for_endpoints_that_do_not_say_otherwise() {
+    async fn tls_applies_to_endpoints_without_a_scheme() {
         let endpoints: [Endpoint; 2] = ["a:1", "http://b:1"].map(|text| text.parse().unwrap());
         let client = Options::new().tls(crate::Tls::new()).connect_lazy(endpoints).unwrap();
         let shown: Vec<String> = client.endpoints().iter().map(ToString::to_string).collect();

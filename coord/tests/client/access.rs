@@ -19,9 +19,9 @@ use tokio::time::sleep;
 use crate::{common::until, proxy::Proxy, support::Cluster};
 
 against_both! {
-    a_user_is_logged_in_and_again_when_the_token_is_not_taken_any_more(1);
-    who_may_not_is_told_so(1);
-    a_lock_is_looked_after_again_once_that_is_permitted(1);
+    logs_in_again_when_its_token_is_rejected(1);
+    reports_authentication_and_permission_errors(1);
+    lock_monitoring_resumes_when_permission_is_restored(1);
 }
 
 /// The user root, and ada, who may read and write what begins with `a/`.
@@ -58,7 +58,7 @@ async fn login(cluster: &Cluster, name: &str, password: &str) -> Result<Client> 
     Options::new().user(name, password).connect(cluster.urls()).await
 }
 
-async fn a_user_is_logged_in_and_again_when_the_token_is_not_taken_any_more(cluster: &Cluster) {
+async fn logs_in_again_when_its_token_is_rejected(cluster: &Cluster) {
     // It needs no token before there are users, and one after that.
     let early = login(cluster, "ada", "secret").await.unwrap();
     early.put("b", "1").await.unwrap();
@@ -86,7 +86,7 @@ async fn a_user_is_logged_in_and_again_when_the_token_is_not_taken_any_more(clus
     ada.put("b", "3").await.unwrap();
 }
 
-async fn who_may_not_is_told_so(cluster: &Cluster) {
+async fn reports_authentication_and_permission_errors(cluster: &Cluster) {
     let nobody = with_users(cluster).await;
     let error = login(cluster, "ada", "wrong").await.unwrap_err();
     assert_eq!(error.to_string(), "etcdserver: authentication failed, invalid user ID or password");
@@ -107,7 +107,7 @@ async fn who_may_not_is_told_so(cluster: &Cluster) {
     assert_eq!(watcher.next().await.unwrap().unwrap().revision, put);
 }
 
-async fn a_lock_is_looked_after_again_once_that_is_permitted(cluster: &Cluster) {
+async fn lock_monitoring_resumes_when_permission_is_restored(cluster: &Cluster) {
     with_users(cluster).await;
     let root = login(cluster, "root", "secret").await.unwrap();
     let proxy = Proxy::to(&cluster.urls()[0]).await;
@@ -147,7 +147,7 @@ async fn a_token_that_has_expired_is_replaced() {
 }
 
 #[tokio::test]
-async fn certificates_are_shown_and_checked() {
+async fn mutual_tls_verifies_both_certificates() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name).display().to_string();
     let authority = |name: &str| {

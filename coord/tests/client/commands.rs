@@ -19,19 +19,19 @@ use crate::{
 };
 
 against_both! {
-    leases_by_hand(1);
+    lease_commands_grant_renew_and_revoke(1);
     a_lease_is_kept_alive_through_an_outage(1);
-    changes_are_shown_or_given_to_a_command(1);
+    watch_prints_events_or_runs_a_command_for_each(1);
     a_command_runs_while_the_lock_is_held(1);
-    a_command_runs_on_when_one_of_two_nodes_hangs(1);
-    a_command_is_stopped_before_somebody_else_has_the_lock(1);
-    a_command_ends_with_its_killed_lock(1);
+    a_command_keeps_its_lock_when_one_of_two_nodes_hangs(1);
+    a_command_is_stopped_before_another_client_gets_the_lock(1);
+    a_command_is_stopped_when_the_lock_process_is_killed(1);
     a_lock_without_a_command_is_held_until_a_signal(1);
-    a_leader_says_something(1);
+    elect_publishes_the_leaders_value_to_listeners(1);
     users_and_roles(1);
-    the_doctor_says_what_is_wrong(3);
-    no_node_is_defragmented_while_another_one_may_be(1);
-    everything_can_be_measured(1);
+    doctor_reports_health_and_an_unreachable_member(3);
+    defrag_stops_at_a_node_with_an_unknown_outcome(1);
+    bench_runs_every_workload(1);
 }
 
 /// Runs the program to its end, on another thread than the servers of the test.
@@ -77,7 +77,7 @@ async fn code_of(mut child: Child) -> (Option<i32>, String) {
     (child.wait().await.unwrap().code(), text)
 }
 
-async fn leases_by_hand(cluster: &Cluster) {
+async fn lease_commands_grant_renew_and_revoke(cluster: &Cluster) {
     let lease = ok(cluster, &["lease", "grant", "60"]).await;
     let lease = lease.trim();
     assert_eq!(ok(cluster, &["put", "a", "1", "--lease", lease]).await, "OK\n");
@@ -115,7 +115,7 @@ async fn a_lease_is_kept_alive_through_an_outage(cluster: &Cluster) {
     assert_eq!(lines.next_line().await.unwrap().unwrap(), "20");
 }
 
-async fn changes_are_shown_or_given_to_a_command(cluster: &Cluster) {
+async fn watch_prints_events_or_runs_a_command_for_each(cluster: &Cluster) {
     let client = cluster.client();
     let first = client.put("w/1", "one").await.unwrap();
     client.put("w/1", "uno").await.unwrap();
@@ -182,7 +182,7 @@ async fn a_command_runs_while_the_lock_is_held(cluster: &Cluster) {
     assert_eq!(count().await, 0);
 }
 
-async fn a_command_runs_on_when_one_of_two_nodes_hangs(cluster: &Cluster) {
+async fn a_command_keeps_its_lock_when_one_of_two_nodes_hangs(cluster: &Cluster) {
     let url = &cluster.urls()[0];
     let proxies = [Proxy::to(url).await, Proxy::to(url).await];
     let dir = tempfile::tempdir().unwrap();
@@ -197,7 +197,7 @@ async fn a_command_runs_on_when_one_of_two_nodes_hangs(cluster: &Cluster) {
     assert_eq!(code_of(holder).await.0, Some(0), "it was stopped");
 }
 
-async fn a_command_is_stopped_before_somebody_else_has_the_lock(cluster: &Cluster) {
+async fn a_command_is_stopped_before_another_client_gets_the_lock(cluster: &Cluster) {
     let proxy = Proxy::to(&cluster.urls()[0]).await;
     let dir = tempfile::tempdir().unwrap();
     let [told, alive] = ["told", "alive"].map(|name| dir.path().join(name));
@@ -221,7 +221,7 @@ async fn a_command_is_stopped_before_somebody_else_has_the_lock(cluster: &Cluste
     assert!(std::fs::read_to_string(told).unwrap().starts_with("TERM\n"), "it was asked to end first");
 }
 
-async fn a_command_ends_with_its_killed_lock(cluster: &Cluster) {
+async fn a_command_is_stopped_when_the_lock_process_is_killed(cluster: &Cluster) {
     let dir = tempfile::tempdir().unwrap();
     let alive = dir.path().join("alive");
     // What it has started doesn't want to end.
@@ -262,7 +262,7 @@ async fn a_lock_without_a_command_is_held_until_a_signal(cluster: &Cluster) {
     assert_eq!(holder.wait().await.unwrap().code(), Some(4));
 }
 
-async fn a_leader_says_something(cluster: &Cluster) {
+async fn elect_publishes_the_leaders_value_to_listeners(cluster: &Cluster) {
     let urls = cluster.urls();
     let listener = start(&urls, &["elect", "top", "--listen", "--once"]);
     // It leads until the listener has heard of it.
@@ -324,7 +324,7 @@ async fn users_and_roles(cluster: &Cluster) {
     ok(cluster, &["user", "delete", "ada"]).await;
 }
 
-async fn the_doctor_says_what_is_wrong(cluster: &Cluster) {
+async fn doctor_reports_health_and_an_unreachable_member(cluster: &Cluster) {
     cluster.client().put("a", "1").await.unwrap();
     let examine = async || {
         let output = run(cluster, "", &["doctor", "--json"]).await;
@@ -357,7 +357,7 @@ async fn the_doctor_says_what_is_wrong(cluster: &Cluster) {
     assert!(message.starts_with("error: found "), "{message}");
 }
 
-async fn no_node_is_defragmented_while_another_one_may_be(cluster: &Cluster) {
+async fn defrag_stops_at_a_node_with_an_unknown_outcome(cluster: &Cluster) {
     let url = &cluster.urls()[0];
     let proxies = [Proxy::to(url).await, Proxy::to(url).await];
     proxies[0].set(Way::Silent);
@@ -367,7 +367,7 @@ async fn no_node_is_defragmented_while_another_one_may_be(cluster: &Cluster) {
     assert_eq!(proxies[1].made(), 0);
 }
 
-async fn everything_can_be_measured(cluster: &Cluster) {
+async fn bench_runs_every_workload(cluster: &Cluster) {
     for (args, what, count) in [
         (&["put", "--total", "20", "--clients", "3", "--keys", "5"][..], "puts", 20),
         (&["get", "--total", "20", "--range", "5"], "gets", 20),

@@ -13,12 +13,12 @@ use crate::{
 
 against_both! {
     keys_and_transactions(1);
-    what_is_refused_says_why(1);
+    rejected_requests_report_the_reason(1);
     many_requests_share_a_connection(1);
-    a_connection_that_ended_is_made_again_and_a_write_is_done_once(1);
-    a_node_that_is_gone_is_passed_over(3);
-    a_write_that_may_have_been_done_is_not_sent_again(3);
-    the_members_are_found_through_one_of_them(3);
+    reconnects_without_duplicating_writes(1);
+    fails_over_from_dead_and_hung_nodes(3);
+    a_write_with_an_unknown_outcome_is_not_retried(3);
+    sync_discovers_all_members_from_one_endpoint(3);
 }
 
 async fn keys_and_transactions(cluster: &Cluster) {
@@ -65,7 +65,7 @@ async fn keys_and_transactions(cluster: &Cluster) {
     assert_eq!(old, Err(Error::Compacted { revision: 0 }));
 }
 
-async fn what_is_refused_says_why(cluster: &Cluster) {
+async fn rejected_requests_report_the_reason(cluster: &Cluster) {
     let client = cluster.client();
     let error = client.put("", "x").await.unwrap_err();
     assert_eq!(error.to_string(), "etcdserver: key is not provided");
@@ -92,7 +92,7 @@ async fn many_requests_share_a_connection(cluster: &Cluster) {
     assert_eq!(proxy.made(), 1);
 }
 
-async fn a_connection_that_ended_is_made_again_and_a_write_is_done_once(cluster: &Cluster) {
+async fn reconnects_without_duplicating_writes(cluster: &Cluster) {
     let proxy = Proxy::to(&cluster.urls()[0]).await;
     let client = client([proxy.url.clone()]);
     let (mut done, mut known) = (0, 0);
@@ -113,7 +113,7 @@ async fn a_connection_that_ended_is_made_again_and_a_write_is_done_once(cluster:
     assert!(proxy.made() > 20);
 }
 
-async fn a_node_that_is_gone_is_passed_over(cluster: &Cluster) {
+async fn fails_over_from_dead_and_hung_nodes(cluster: &Cluster) {
     let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let [one, two] = [Proxy::to(&cluster.urls()[0]).await, Proxy::to(&cluster.urls()[1]).await];
     let client = Options::new().in_order().timeout(Duration::from_secs(3));
@@ -129,7 +129,7 @@ async fn a_node_that_is_gone_is_passed_over(cluster: &Cluster) {
     assert_eq!([one.made(), two.made()], [1, 1]);
 }
 
-async fn a_write_that_may_have_been_done_is_not_sent_again(cluster: &Cluster) {
+async fn a_write_with_an_unknown_outcome_is_not_retried(cluster: &Cluster) {
     let proxies = [Proxy::to(&cluster.urls()[0]).await, Proxy::to(&cluster.urls()[1]).await];
     let client = Options::new().in_order().timeout(Duration::from_secs(2));
     let client = client.connect_lazy(proxies.each_ref().map(|proxy| proxy.url.clone())).unwrap();
@@ -141,7 +141,7 @@ async fn a_write_that_may_have_been_done_is_not_sent_again(cluster: &Cluster) {
     assert_eq!(client.get("a").await.unwrap().unwrap().value, "1");
 }
 
-async fn the_members_are_found_through_one_of_them(cluster: &Cluster) {
+async fn sync_discovers_all_members_from_one_endpoint(cluster: &Cluster) {
     let client = client([cluster.urls()[0].clone()]);
     assert_eq!(client.endpoints().len(), 1);
     let mut all = cluster.urls();

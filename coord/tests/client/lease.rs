@@ -12,16 +12,16 @@ use crate::{
 };
 
 against_both! {
-    it_is_kept_alive_and_ends_when_it_is_dropped(1);
-    who_can_not_renew_it_knows_before_it_ends(1);
-    what_counts_is_when_a_renewal_was_sent(1);
-    one_that_somebody_else_ends_is_lost(1);
-    it_lives_while_connections_are_cut(3);
+    a_lease_is_renewed_until_it_is_dropped_or_revoked(1);
+    a_partitioned_holder_sees_the_loss_before_the_lease_expires(1);
+    remaining_time_counts_from_when_the_renewal_was_sent(1);
+    an_externally_revoked_lease_is_reported_lost(1);
+    a_lease_survives_repeated_disconnects(3);
 }
 
 const TTL: Duration = Duration::from_secs(2);
 
-async fn it_is_kept_alive_and_ends_when_it_is_dropped(cluster: &Cluster) {
+async fn a_lease_is_renewed_until_it_is_dropped_or_revoked(cluster: &Cluster) {
     let client = cluster.client();
     let kept = client.lease(TTL).await.unwrap();
     let dropped = client.lease(Duration::from_secs(600)).await.unwrap();
@@ -43,7 +43,7 @@ async fn it_is_kept_alive_and_ends_when_it_is_dropped(cluster: &Cluster) {
     assert_eq!(clone.remaining(), Duration::ZERO);
 }
 
-async fn who_can_not_renew_it_knows_before_it_ends(cluster: &Cluster) {
+async fn a_partitioned_holder_sees_the_loss_before_the_lease_expires(cluster: &Cluster) {
     let proxy = Proxy::to(&cluster.urls()[0]).await;
     let (holder, other) = (client([proxy.url.clone()]), cluster.client());
     let lease = holder.lease(Duration::from_secs(3)).await.unwrap();
@@ -59,7 +59,7 @@ async fn who_can_not_renew_it_knows_before_it_ends(cluster: &Cluster) {
     assert_eq!(lease.remaining(), Duration::ZERO);
 }
 
-async fn what_counts_is_when_a_renewal_was_sent(cluster: &Cluster) {
+async fn remaining_time_counts_from_when_the_renewal_was_sent(cluster: &Cluster) {
     let proxy = Proxy::to(&cluster.urls()[0]).await;
     let (holder, other) = (client([proxy.url.clone()]), cluster.client());
     let lease = holder.lease(Duration::from_secs(4)).await.unwrap();
@@ -78,7 +78,7 @@ async fn what_counts_is_when_a_renewal_was_sent(cluster: &Cluster) {
     assert!(other.get("a").await.unwrap().is_some(), "it ended in the cluster first");
 }
 
-async fn one_that_somebody_else_ends_is_lost(cluster: &Cluster) {
+async fn an_externally_revoked_lease_is_reported_lost(cluster: &Cluster) {
     let client = cluster.client();
     let lease = client.lease(Duration::from_secs(6)).await.unwrap();
     client.run(LeaseRevokeRequest { id: lease.id() }).await.unwrap();
@@ -86,7 +86,7 @@ async fn one_that_somebody_else_ends_is_lost(cluster: &Cluster) {
     assert!(client.run(LeaseRevokeRequest { id: lease.id() }).await.unwrap_err().is_lease_not_found());
 }
 
-async fn it_lives_while_connections_are_cut(cluster: &Cluster) {
+async fn a_lease_survives_repeated_disconnects(cluster: &Cluster) {
     let urls = cluster.urls();
     let proxies = [Proxy::to(&urls[0]).await, Proxy::to(&urls[1]).await, Proxy::to(&urls[2]).await];
     let client = client(proxies.each_ref().map(|proxy| proxy.url.clone()));

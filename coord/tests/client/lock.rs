@@ -25,16 +25,16 @@ use crate::{
 };
 
 against_both! {
-    one_holds_it_at_a_time_and_tokens_grow(3);
-    who_gives_up_waiting_leaves_the_queue(1);
-    who_waits_outlasts_an_outage(1);
-    who_is_cut_off_knows_before_somebody_else_has_it(1);
+    a_lock_is_exclusive_and_its_tokens_increase(3);
+    a_cancelled_waiter_leaves_the_queue(1);
+    a_waiter_rejoins_the_queue_after_an_outage(1);
+    a_partitioned_holder_sees_the_loss_before_the_lock_passes_on(1);
     a_lock_whose_key_is_deleted_is_lost(1);
-    etcdctl_stands_in_the_same_queue(1);
+    etcdctl_shares_the_wait_queue(1);
     leaders_are_elected_and_observed(1);
 }
 
-async fn one_holds_it_at_a_time_and_tokens_grow(cluster: &Cluster) {
+async fn a_lock_is_exclusive_and_its_tokens_increase(cluster: &Cluster) {
     let (busy, tokens) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
     let mut all = JoinSet::new();
     for n in 0..12 {
@@ -65,7 +65,7 @@ pub(crate) async fn waiting(client: &Client, queue: &str, count: i64) {
     until("as many stand in the queue", LONG, async || now().await == count).await;
 }
 
-async fn who_gives_up_waiting_leaves_the_queue(cluster: &Cluster) {
+async fn a_cancelled_waiter_leaves_the_queue(cluster: &Cluster) {
     let client = cluster.client();
     let lock = client.lock("a").await.unwrap();
     assert_eq!(client.try_lock("a").await.unwrap().map(|lock| lock.token()), None);
@@ -82,7 +82,7 @@ async fn who_gives_up_waiting_leaves_the_queue(cluster: &Cluster) {
     assert!(client.try_lock("a").await.unwrap().is_some());
 }
 
-async fn who_waits_outlasts_an_outage(cluster: &Cluster) {
+async fn a_waiter_rejoins_the_queue_after_an_outage(cluster: &Cluster) {
     let other = cluster.client();
     let held = other.lock("a").await.unwrap();
     let proxy = Proxy::to(&cluster.urls()[0]).await;
@@ -104,7 +104,7 @@ async fn who_waits_outlasts_an_outage(cluster: &Cluster) {
     assert!(waits.await.unwrap().unwrap().token() > token);
 }
 
-async fn who_is_cut_off_knows_before_somebody_else_has_it(cluster: &Cluster) {
+async fn a_partitioned_holder_sees_the_loss_before_the_lock_passes_on(cluster: &Cluster) {
     let proxy = Proxy::to(&cluster.urls()[0]).await;
     let (holder, other) = (client([proxy.url.clone()]), cluster.client());
     let lock = holder.lock(Claim::new("a").ttl(Duration::from_secs(3))).await.unwrap();
@@ -132,8 +132,8 @@ async fn a_lock_whose_key_is_deleted_is_lost(cluster: &Cluster) {
     lock.release().await.unwrap();
 }
 
-/// `etcdctl lock`, which is etcd's Go client, as far as it is installed.
-async fn etcdctl_stands_in_the_same_queue(cluster: &Cluster) {
+/// `etcdctl lock` uses etcd's Go client. Skipped if it is not installed.
+async fn etcdctl_shares_the_wait_queue(cluster: &Cluster) {
     let client = cluster.client();
     let ours: Lock = client.lock("a").await.unwrap();
     let url = &cluster.urls()[0];

@@ -1,7 +1,7 @@
 //! Tests of the client library against both in-process quorate and real etcd.
 #![cfg(feature = "server")]
 
-/// Runs tests against both. Each is told how many nodes it needs.
+/// Runs each test against both servers, with the given number of nodes.
 macro_rules! against_both {
     ($($test:ident($nodes:literal);)*) => {
         mod etcd { $(against!(Etcd $test $nodes);)* }

@@ -16,19 +16,19 @@ use crate::{
 };
 
 against_both! {
-    changes_come_revision_by_revision(1);
-    it_begins_where_it_is_told_to(1);
-    what_was_compacted_ends_it(1);
-    one_that_is_slow_misses_nothing_and_holds_up_nobody(1);
+    events_are_filtered_and_grouped_by_revision(1);
+    a_watch_starts_at_the_requested_revision(1);
+    a_watch_from_a_compacted_revision_fails(1);
+    a_slow_watcher_misses_nothing_and_blocks_no_other(1);
     no_gap_and_no_duplicate_while_connections_are_cut(3);
-    it_goes_on_at_another_node_when_one_hangs(3);
+    a_watch_fails_over_when_its_node_hangs(3);
 }
 
 async fn next(watcher: &mut Watcher) -> Changes {
     watcher.next().await.expect("it goes on").unwrap()
 }
 
-async fn changes_come_revision_by_revision(cluster: &Cluster) {
+async fn events_are_filtered_and_grouped_by_revision(cluster: &Cluster) {
     let client = cluster.client();
     let mut all = client.watch(Watch::prefix("a/").prev_kv()).await.unwrap();
     let mut puts = client.watch(Watch::key("a/1").no_deletes()).await.unwrap();
@@ -57,7 +57,7 @@ async fn changes_come_revision_by_revision(cluster: &Cluster) {
     assert_eq!(pin!(all).as_mut().next().await.unwrap().unwrap().revision, last + 1);
 }
 
-async fn it_begins_where_it_is_told_to(cluster: &Cluster) {
+async fn a_watch_starts_at_the_requested_revision(cluster: &Cluster) {
     let client = cluster.client();
     let first = client.put("a", "1").await.unwrap();
     for n in 2..=3000 {
@@ -75,7 +75,7 @@ async fn it_begins_where_it_is_told_to(cluster: &Cluster) {
     assert_eq!((watcher.from_revision(), next(&mut watcher).await.revision), (put, put));
 }
 
-async fn what_was_compacted_ends_it(cluster: &Cluster) {
+async fn a_watch_from_a_compacted_revision_fails(cluster: &Cluster) {
     let client = cluster.client();
     client.put("a", "1").await.unwrap();
     client.put("a", "2").await.unwrap();
@@ -88,7 +88,7 @@ async fn what_was_compacted_ends_it(cluster: &Cluster) {
     assert_eq!(next(&mut watcher).await.revision, last);
 }
 
-async fn one_that_is_slow_misses_nothing_and_holds_up_nobody(cluster: &Cluster) {
+async fn a_slow_watcher_misses_nothing_and_blocks_no_other(cluster: &Cluster) {
     let client = cluster.client();
     let mut slow = client.watch(Watch::key("a")).await.unwrap();
     let mut fast = client.watch(Watch::key("a")).await.unwrap();
@@ -134,7 +134,7 @@ async fn no_gap_and_no_duplicate_while_connections_are_cut(cluster: &Cluster) {
     assert_eq!(told, writes.await.unwrap());
 }
 
-async fn it_goes_on_at_another_node_when_one_hangs(cluster: &Cluster) {
+async fn a_watch_fails_over_when_its_node_hangs(cluster: &Cluster) {
     let urls = cluster.urls();
     let proxies = [Proxy::to(&urls[0]).await, Proxy::to(&urls[1]).await];
     let client = client(proxies.each_ref().map(|proxy| proxy.url.clone()));
@@ -146,7 +146,7 @@ async fn it_goes_on_at_another_node_when_one_hangs(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn those_that_a_node_has_no_room_for_go_on_at_the_next() {
+async fn watches_fail_over_from_a_node_at_its_watch_limit() {
     let served = server::alone().await;
     // Another port, with room for a stream and one watch on it.
     let mut options = serving::Options::default();

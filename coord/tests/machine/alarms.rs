@@ -24,7 +24,7 @@ fn alarm(asked: &mut Asked, action: AlarmAction, member_id: u64, alarm: AlarmTyp
 }
 
 #[test]
-fn they_stay_until_they_are_ended_and_are_told_by_kind() {
+fn alarms_persist_until_deactivated_and_are_listed_by_type() {
     use AlarmAction::{Activate, Deactivate, Get};
     use AlarmType::{Corrupt, None, Nospace};
     let mut asked = Asked::default();
@@ -50,7 +50,7 @@ fn they_stay_until_they_are_ended_and_are_told_by_kind() {
 }
 
 #[test]
-fn without_space_nothing_is_done_that_takes_some() {
+fn nospace_alarm_blocks_only_commands_that_use_space() {
     let mut asked = Asked::default();
     asked.put("a", "1");
     asked.apply(Command::LeaseGrant(LeaseGrantRequest { id: 5, ttl: 10 })).unwrap();
@@ -73,7 +73,7 @@ fn without_space_nothing_is_done_that_takes_some() {
 }
 
 #[test]
-fn on_corrupt_replicas_nothing_is_written_and_no_lease_ends() {
+fn corrupt_alarm_blocks_writes_and_lease_expiry() {
     let mut asked = Asked::default();
     asked.apply(Command::LeaseGrant(LeaseGrantRequest { id: 5, ttl: 10 })).unwrap();
     asked.put("a", "1");

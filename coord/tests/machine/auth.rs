@@ -1,4 +1,4 @@
-//! Users, roles and permissions: what each change answers, and who may do what.
+//! Users, roles and permissions: the result of each change, and authorization.
 
 use bytes::Bytes;
 use proptest::{collection::vec, prelude::*, sample::select};
@@ -124,9 +124,9 @@ fn guarded() -> Machine {
     machine
 }
 
-/// Each with its answer, and whether the revision goes up.
+/// Each row has a change, its error, and whether the auth revision increases.
 #[test]
-fn each_change_answers_as_etcds() {
+fn auth_changes_match_etcd() {
     use AuthError::*;
     let mut machine = Machine::new();
     assert_eq!(machine.auth_revision(), 1);
@@ -205,7 +205,7 @@ fn each_change_answers_as_etcds() {
 }
 
 #[test]
-fn everybody_may_do_everything_until_it_is_enabled() {
+fn access_is_unrestricted_while_auth_is_disabled() {
     let mut machine = Machine::new();
     ask(&mut machine, "", Command::Put(put("a", "1"))).unwrap();
     assert_eq!(machine.may_read(&Author::default(), b"a", b"\0"), Ok(()));
@@ -217,9 +217,9 @@ fn everybody_may_do_everything_until_it_is_enabled() {
     ask(&mut machine, "", Command::Put(put("a", "1"))).unwrap();
 }
 
-/// Who may have which command carried out: the cluster, nobody in particular, alice, root.
+/// Each row has the outcomes for the cluster itself, an anonymous client, alice and root.
 #[test]
-fn each_command_is_for_some() {
+fn each_command_checks_its_authors_permissions() {
     use AuthError::{PermissionDenied, UserEmpty};
     let (yes, denied, empty) = (Ok(()), Err(PermissionDenied.into()), Err(UserEmpty.into()));
     let mut machine = guarded();
@@ -300,9 +300,9 @@ fn each_command_is_for_some() {
     }
 }
 
-/// A certificate may name anybody.
+/// A certificate may name any user.
 #[test]
-fn a_user_that_there_is_not_may_next_to_nothing() {
+fn an_unknown_user_cannot_write_or_compact() {
     let mut machine = guarded();
     let denied = Err(AuthError::PermissionDenied.into());
     assert_eq!(ask(&mut machine, "eve", Command::Put(put("w1", ""))), denied);
@@ -311,7 +311,7 @@ fn a_user_that_there_is_not_may_next_to_nothing() {
 }
 
 #[test]
-fn who_has_changed_since_is_found_out_again() {
+fn an_author_is_stale_once_its_user_changes() {
     let mut machine = guarded();
     let old = Err(AuthError::AuthOldRevision.into());
     for (user, command) in [("alice", Command::Put(put("w1", ""))), ("root", command(disable()))] {
@@ -337,7 +337,7 @@ fn who_has_changed_since_is_found_out_again() {
 }
 
 #[test]
-fn users_know_themselves_and_their_roles() {
+fn users_can_read_only_their_own_roles_and_permissions() {
     let machine = guarded();
     let [root, alice] = ["root", "alice"].map(|user| author(&machine, user));
     let denied = KvError::from(AuthError::PermissionDenied);
@@ -359,7 +359,7 @@ fn users_know_themselves_and_their_roles() {
 }
 
 #[test]
-fn leases_are_seen_by_who_may_read_their_keys() {
+fn seeing_a_lease_requires_read_access_to_its_keys() {
     let mut machine = guarded();
     ask(&mut machine, "root", Command::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 })).unwrap();
     let see = |machine: &Machine, user| machine.may_see_lease(&author(machine, user), 1);
@@ -373,7 +373,7 @@ fn leases_are_seen_by_who_may_read_their_keys() {
 }
 
 #[test]
-fn an_author_travels_with_the_command_and_who_is_unknown_takes_no_room_in_a_put() {
+fn authors_round_trip_and_an_anonymous_put_omits_its_author() {
     let alice = Author { user: "alice".into(), revision: 3 };
     let (write, compact) =
         (Command::Put(put("a", "1")), Command::Compact(CompactionRequest { revision: 2, physical: false }));
@@ -388,7 +388,7 @@ fn an_author_travels_with_the_command_and_who_is_unknown_takes_no_room_in_a_put(
 }
 
 #[test]
-fn secrets_are_not_written_out() {
+fn debug_output_redacts_secrets() {
     let machine = guarded();
     let shown = format!("{machine:?} {:?} {:?}", command(enable()), command(add_user("x")));
     for hidden in ["hash", "key\"", "104, 97, 115, 104"] {
@@ -463,7 +463,7 @@ proptest! {
         }
     }
 
-    /// What comes out of a snapshot is what went in, and goes on as the one before.
+    /// A restored machine equals the original, and applies later changes alike.
     #[test]
     fn users_survive_a_snapshot(changes in vec(a_change(), 0..40), more in vec(a_change(), 0..10)) {
         let mut machine = Machine::new();
@@ -503,9 +503,8 @@ fn a_change() -> impl Strategy<Value = Change> {
     ]
 }
 
-/// What no store can come to is no snapshot.
 #[test]
-fn users_that_can_not_be_are_refused() {
+fn rejects_snapshots_with_invalid_users_or_roles() {
     let mut empty = Vec::new();
     Machine::new().freeze().unwrap().write(&mut empty).unwrap();
     // The length of this part, which is empty, and the digest.

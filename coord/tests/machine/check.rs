@@ -55,7 +55,7 @@ fn a_small_write_stays_inline_while_a_view_is_held() {
 }
 
 #[test]
-fn a_key_is_never_empty() {
+fn rejects_empty_keys() {
     assert_eq!(check_range(&RangeRequest::default()), Err(KvError::EmptyKey));
     assert_eq!(check_put(&PutRequest::default()), Err(KvError::EmptyKey));
     assert_eq!(check_delete_range(&DeleteRangeRequest::default()), Err(KvError::EmptyKey));
@@ -71,7 +71,7 @@ fn a_key_is_never_empty() {
 }
 
 #[test]
-fn an_order_must_be_one() {
+fn rejects_invalid_sort_options() {
     assert_eq!(check_range(&RangeRequest { sort_order: 3, ..get("a") }), Err(KvError::InvalidSort));
     assert_eq!(check_range(&RangeRequest { sort_target: 5, ..get("a") }), Err(KvError::InvalidSort));
     assert_eq!(check_range(&RangeRequest { sort_target: -1, ..get("a") }), Err(KvError::InvalidSort));
@@ -79,7 +79,7 @@ fn an_order_must_be_one() {
 }
 
 #[test]
-fn a_put_must_not_contradict_itself() {
+fn rejects_a_put_that_sets_an_ignored_field() {
     let value = PutRequest { ignore_value: true, ..put("a", "1") };
     assert_eq!(check_put(&value), Err(KvError::ValueProvided));
     let lease = PutRequest { ignore_lease: true, lease: 1, ..put("a", "1") };
@@ -90,7 +90,7 @@ fn a_put_must_not_contradict_itself() {
 }
 
 #[test]
-fn an_operation_must_be_one() {
+fn rejects_an_empty_operation() {
     assert_eq!(check_txn(&txn([RequestOp { request: None }])), Err(KvError::KeyNotFound));
 }
 
@@ -106,7 +106,7 @@ fn requests_are_bounded_in_size() {
 }
 
 #[test]
-fn operations_are_bounded_with_those_nested() {
+fn the_operation_limit_counts_nested_operations() {
     let puts = |count: usize| (0..count).map(|i| op(put(&format!("{i}"), "")));
     assert_eq!(check_txn(&txn(puts(MAX_TXN_OPS))), Ok(()));
     assert_eq!(check_txn(&txn(puts(MAX_TXN_OPS + 1))), Err(KvError::TooManyOps));
@@ -131,7 +131,7 @@ fn nesting_is_bounded() {
 }
 
 #[test]
-fn no_key_is_written_twice() {
+fn rejects_duplicate_keys_in_a_transaction() {
     let dup = Err(KvError::DuplicateKey);
     let check = |ops: Vec<RequestOp>| check_txn(&txn(ops));
     let either = |then: Vec<RequestOp>, otherwise: Vec<RequestOp>| {
@@ -173,7 +173,7 @@ fn no_key_is_written_twice() {
 }
 
 #[test]
-fn it_is_known_what_only_reads() {
+fn classifies_read_only_and_serializable_transactions() {
     let serializable = || op(RangeRequest { serializable: true, ..get("a") });
     let yes = txn([op(get("a")), op(txn([serializable()]))]);
     assert!(is_read_only(&yes) && !is_serializable(&yes));

@@ -53,7 +53,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn a_replica_that_tidies_up_later_is_like_one_that_did_at_once(
+    fn incremental_compaction_matches_physical_compaction(
         before in vec(change(), 20..60),
         meanwhile in vec(change(), 100),
         kept in prop_oneof![0..20_i64, 0..2_000_i64],
@@ -81,7 +81,7 @@ proptest! {
 }
 
 #[test]
-fn a_part_is_freed_at_a_time_of_many_keys_and_of_one() {
+fn compaction_frees_memory_in_bounded_steps() {
     for (keys, versions) in [(10_000, 3), (1, 30_000)] {
         let mut machine = filled(keys, versions);
         let mut sizes = vec![machine.bytes()];
@@ -97,7 +97,7 @@ fn a_part_is_freed_at_a_time_of_many_keys_and_of_one() {
 }
 
 #[test]
-fn the_next_compaction_and_the_end_of_an_alarm_free_what_nobody_has() {
+fn a_new_compaction_or_a_cleared_alarm_frees_pending_garbage() {
     let mut machine = filled(KEYS, 10);
     let revision = machine.revision();
     machine.apply_command(compact(revision - 1, false));

@@ -96,7 +96,7 @@ fn record(id: u64, peer: &str, format: u32) -> MemberRecord {
 }
 
 #[test]
-fn who_there_is_follows_raft_and_what_is_known_of_them_stays() {
+fn the_member_list_follows_raft_and_keeps_member_records() {
     let mut log = Log::of(3);
     assert_eq!(log.ids(), [1, 2, 3]);
     assert_eq!(log.change(Change::Record(record(2, "quic://b:1", 2))), Err(KvError::MembersBusy));
@@ -111,7 +111,7 @@ fn who_there_is_follows_raft_and_what_is_known_of_them_stays() {
 }
 
 #[test]
-fn a_member_tells_of_itself_and_others_only_until_it_does() {
+fn a_members_own_record_overrides_reports_from_others() {
     let mut log = Log::told(2);
     let of = |log: &Log, id: usize| log.machine.members().members[id - 1].clone();
     log.change(Change::Hearsay(record(2, "quic://old:1", 9))).unwrap();
@@ -136,7 +136,7 @@ fn a_member_tells_of_itself_and_others_only_until_it_does() {
 }
 
 #[test]
-fn a_wish_ends_in_the_entry_that_makes_it_true() {
+fn a_membership_request_completes_when_raft_commits_it() {
     let mut log = Log::told(3);
     let added = log.wish(Kind::Add, 0, &["quic://d:1"]).unwrap();
     assert_eq!(added, MembersReply { number: 1, id: 4 });
@@ -163,7 +163,7 @@ fn a_wish_ends_in_the_entry_that_makes_it_true() {
 }
 
 #[test]
-fn a_leader_may_refuse_a_wish_but_only_while_it_leads_and_the_id_is_gone() {
+fn a_refusal_needs_the_current_term_and_consumes_the_member_id() {
     let mut log = Log::told(3);
     let added = log.wish(Kind::AddLearner, 0, &["quic://d:1"]).unwrap();
     let refused = |number| {
@@ -180,7 +180,7 @@ fn a_leader_may_refuse_a_wish_but_only_while_it_leads_and_the_id_is_gone() {
 }
 
 #[test]
-fn the_last_wishes_are_remembered_and_no_more() {
+fn only_recent_membership_outcomes_are_kept() {
     let mut log = Log::told(1);
     for n in 0..40 {
         log.wish(Kind::AddLearner, 0, &["quic://b:1"]).unwrap();
@@ -212,7 +212,7 @@ fn the_members_of_another_cluster_are_forgotten() {
 }
 
 #[test]
-fn what_a_leader_says_late_changes_nothing() {
+fn a_stale_membership_report_is_ignored() {
     let mut log = Log::told(3);
     let late = log.tell();
     log.raft(&[ChangeOp::Remove(NodeId(3))]);
@@ -221,7 +221,7 @@ fn what_a_leader_says_late_changes_nothing() {
 }
 
 #[test]
-fn the_version_is_what_all_members_know_and_never_goes_down() {
+fn the_cluster_version_is_the_minimum_and_never_decreases() {
     let mut log = Log::told(2);
     let tell = |log: &mut Log, id, format| {
         log.change(Change::Record(record(id, "", format))).unwrap();
@@ -287,8 +287,7 @@ fn write(format: u32, n: u32) -> Bytes {
 }
 
 proptest! {
-    /// Nodes of two releases in one cluster, which is upgraded while it works: their states are equal after each entry, and so
-    /// are their answers.
+    /// During a rolling upgrade, nodes of both releases have equal states and replies after every entry.
     #[test]
     fn replicas_of_two_releases_never_differ(steps in vec((0_u32..6, 1_u64..=3, any::<u32>()), 0..60)) {
         let raft = Membership::of_voters((1..=3).map(NodeId));
@@ -338,7 +337,7 @@ proptest! {
 }
 
 #[test]
-fn a_newer_command_counts_from_the_moment_on_in_which_all_know_it() {
+fn a_newer_command_applies_once_all_members_support_it() {
     let mut log = Log::told(1);
     let apply = |log: &mut Log, n| {
         let id = LogId::new(Term(1), Index(9));
@@ -356,7 +355,7 @@ fn a_newer_command_counts_from_the_moment_on_in_which_all_know_it() {
 }
 
 #[test]
-fn an_older_release_stops_where_it_can_not_follow() {
+fn an_older_release_stops_at_an_unsupported_cluster_version() {
     let mut log = Log::told(1);
     log.change(Change::Record(record(1, "", 9))).unwrap();
     let why = log.machine.flush().unwrap_err().to_string();

@@ -535,9 +535,9 @@ pub(crate) fn a_command() -> impl Strategy<Value = Command> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
-    /// Commands, whether checked or not, answer as the model does; then every read does too, at every revision.
+    /// Valid and invalid commands get the model's replies, and so do reads at every revision.
     #[test]
-    fn the_machine_does_as_the_model(
+    fn the_machine_matches_the_model(
         commands in vec(a_command(), 1..40),
         reads in vec(a_range(), 1..12),
     ) {
@@ -590,9 +590,9 @@ proptest! {
         }
     }
 
-    /// Keys written twice are found as by looking at every pair.
+    /// The model compares every pair of operations.
     #[test]
-    fn duplicates_are_found(txn in a_txn()) {
+    fn duplicate_key_detection_matches_the_model(txn in a_txn()) {
         let naive = [&txn.success, &txn.failure].into_iter().try_for_each(|ops| written(ops).map(drop));
         let refused = check_txn(&txn) == Err(KvError::DuplicateKey);
         // Puts that contradict themselves are refused before duplicates are looked for.
@@ -600,9 +600,9 @@ proptest! {
         prop_assert_eq!(refused, naive.is_err());
     }
 
-    /// Whatever bytes are replicated: an answer that can travel, and never a panic.
+    /// The reply must also survive encoding.
     #[test]
-    fn any_bytes_are_answered(payload in vec(any::<u8>(), 0..64)) {
+    fn arbitrary_payloads_get_a_reply_and_never_panic(payload in vec(any::<u8>(), 0..64)) {
         let mut machine = Machine::new();
         let entry = Entry {
             id: LogId::new(Term(1), Index(1)),

@@ -44,7 +44,7 @@ impl Leader {
 }
 
 #[test]
-fn timeouts_end_on_time_however_long_the_queue_has_rested() {
+fn timeouts_expire_on_time_after_any_idle_period() {
     for version in [3, 4] {
         for (rest_ms, seconds) in [(0, 1), (333, 2), (9_990, 1), (10_001, 30), (25_017, 600)] {
             let mut leader = Leader::new(version, "q", plain());
@@ -61,7 +61,7 @@ fn timeouts_end_on_time_however_long_the_queue_has_rested() {
 }
 
 #[test]
-fn a_resting_message_costs_one_tick_in_ten_seconds() {
+fn an_idle_message_costs_one_tick_in_ten_seconds() {
     for (version, settings, expected) in
         [(4, plain(), 60), (4, QueueSettings { delay_seconds: Some(900), ..plain() }, 61), (3, plain(), 1200)]
     {
@@ -73,7 +73,7 @@ fn a_resting_message_costs_one_tick_in_ten_seconds() {
 }
 
 #[test]
-fn deduplication_and_retention_never_end_early_after_a_rest() {
+fn deduplication_and_retention_never_expire_early_after_idling() {
     for rest_ms in [0, 5_000, 9_999, 10_490, 10_499] {
         let mut leader = Leader::new(4, "q.fifo", QueueSettings { retention_seconds: Some(400), ..plain() });
         leader.replica.run("q.fifo", ordered("resting")).unwrap();

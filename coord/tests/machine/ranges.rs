@@ -27,7 +27,7 @@ fn one_key() {
 }
 
 #[test]
-fn a_range_leaves_its_end_out() {
+fn a_range_excludes_its_end() {
     let store = store();
     assert_eq!(store.keys(&range("b", "d")), "b c");
     assert_eq!(store.keys(&range("b", "d\0")), "b c d");
@@ -36,7 +36,7 @@ fn a_range_leaves_its_end_out() {
 }
 
 #[test]
-fn a_zero_byte_as_end_means_all_from_the_key_on() {
+fn a_zero_byte_range_end_is_unbounded() {
     let store = store();
     assert_eq!(store.keys(&range("b", "\0")), "b c d");
     assert_eq!(store.keys(&all()), "a b c d");
@@ -102,7 +102,7 @@ fn sorted_by_each_target_in_each_order() {
 }
 
 #[test]
-fn a_limit_takes_the_first_in_the_order_asked_for() {
+fn a_limit_applies_after_sorting() {
     let request = RangeRequest {
         sort_target: SortTarget::Mod.into(),
         sort_order: SortOrder::Descend.into(),
@@ -114,7 +114,7 @@ fn a_limit_takes_the_first_in_the_order_asked_for() {
 }
 
 #[test]
-fn without_an_order_a_limit_takes_the_first_by_key() {
+fn without_a_sort_order_a_limit_applies_in_key_order() {
     // As in etcd: one more than the limit is taken by key, then sorted, then cut. Versions are a 2, b 1, c 3, d 1.
     let store = store();
     let request = RangeRequest { sort_target: SortTarget::Version.into(), limit: 2, ..range("a", "\0") };
@@ -127,7 +127,7 @@ fn without_an_order_a_limit_takes_the_first_by_key() {
 }
 
 #[test]
-fn bounds_of_revisions_filter_but_do_not_count() {
+fn revision_filters_do_not_affect_the_count() {
     let store = store();
     let kept = |request: RangeRequest| {
         assert_eq!(store.range(&request).count, 4, "count is of the whole range");
@@ -144,7 +144,7 @@ fn bounds_of_revisions_filter_but_do_not_count() {
 }
 
 #[test]
-fn older_revisions_stay_as_they_were() {
+fn reads_at_older_revisions_ignore_later_writes() {
     let mut store = store();
     store.delete(delete("b", "d")); // 9
     store.put("b", "new"); // 10

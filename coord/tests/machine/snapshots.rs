@@ -108,9 +108,9 @@ fn sample() -> Asked {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-    /// Commands, a snapshot, more commands: the restored machine is the one that went on, in state, digest and replies.
+    /// After further commands, both machines have the same state, digest and replies.
     #[test]
-    fn a_restored_machine_goes_on_as_the_one_before(
+    fn a_restored_machine_behaves_like_the_original(
         before in vec(command(), 0..40),
         after in vec(command(), 0..20),
     ) {
@@ -141,9 +141,9 @@ proptest! {
         }
     }
 
-    /// Whatever is read, no more memory is asked for than there are bytes, and nothing panics.
+    /// Arbitrary input must neither panic nor cause a huge allocation.
     #[test]
-    fn anything_else_is_refused(mut bytes in vec(any::<u8>(), 0..200), head in 0_usize..80) {
+    fn rejects_arbitrary_bytes_as_a_snapshot(mut bytes in vec(any::<u8>(), 0..200), head in 0_usize..80) {
         let good = write(&sample().0);
         let head = head.min(good.len());
         bytes.splice(0..0, good[..head].iter().copied());
@@ -152,7 +152,7 @@ proptest! {
         }
     }
 
-    /// Equal states have equal bytes, though the keys of one came in another order.
+    /// Equal states have equal bytes, whatever the order of insertion.
     #[test]
     fn the_bytes_are_canonical(keys in vec(0_u16..2000, 1..600)) {
         let (mut one, mut keys_in_order) = (Machine::new(), keys.clone());
@@ -201,7 +201,7 @@ fn every_truncation_and_every_flipped_bit_is_noticed() {
 }
 
 #[test]
-fn another_format_is_named_with_the_one_that_is_known() {
+fn an_unsupported_format_error_names_the_supported_range() {
     let mut other = write(&Machine::new());
     other[8..12].copy_from_slice(&5_u32.to_le_bytes());
     let error = read(&other).unwrap_err();
@@ -209,7 +209,7 @@ fn another_format_is_named_with_the_one_that_is_known() {
     assert_eq!(error.to_string(), "unsupported snapshot format 5: this release supports 1 to 4");
 }
 
-/// As it was written before there were leases.
+/// Format 1 has no leases.
 #[test]
 fn the_first_format_is_read() {
     let mut old = b"QRTCOORD\x01\0\0\0".to_vec();
@@ -236,7 +236,7 @@ fn the_first_format_is_read() {
 }
 
 #[test]
-fn a_refused_snapshot_leaves_the_machine_as_it_was_and_its_error_keeps_its_type() {
+fn a_failed_restore_keeps_the_state_and_the_error_type() {
     let mut machine = sample().0;
     let error = machine.restore(&mut &b"QRTCOORD"[..]).unwrap_err();
     assert!(matches!(error.downcast_ref(), Some(RestoreError::Truncated { at: 8 })), "{error}");
@@ -253,9 +253,9 @@ fn a_refused_snapshot_leaves_the_machine_as_it_was_and_its_error_keeps_its_type(
     );
 }
 
-/// A small state, byte by byte: a change of the format shows here.
+/// Spells out a small state byte by byte, to catch format changes.
 #[test]
-fn the_format_is_what_its_documentation_says() {
+fn the_snapshot_bytes_match_the_documented_format() {
     let mut asked = Asked::default();
     asked.put("key", "v");
     asked.delete(delete("key", ""));
@@ -285,9 +285,9 @@ fn numbers(bytes: &mut Vec<u8>, numbers: &[i64]) {
     numbers.iter().for_each(|number| bytes.extend_from_slice(&number.to_le_bytes()));
 }
 
-/// Lengths and counts that nothing stands behind.
+/// A length or count must not cause an allocation before its data is read.
 #[test]
-fn what_is_claimed_takes_no_memory() {
+fn huge_declared_lengths_fail_as_truncation() {
     let head = |keys: u64| {
         let mut bytes = b"QRTCOORD\x02\0\0\0".to_vec();
         numbers(&mut bytes, &[5, -1, keys as i64]);
@@ -320,7 +320,7 @@ fn what_is_claimed_takes_no_memory() {
 }
 
 #[test]
-fn what_no_store_can_come_to_is_named() {
+fn rejects_invalid_key_histories_with_the_reason() {
     let small = |key: &[&[u8]], versions: &[(i64, u8, [i64; 3])]| {
         let mut bytes = b"QRTCOORD\x01\0\0\0".to_vec();
         numbers(&mut bytes, &[5, -1, key.len() as i64]);
@@ -359,7 +359,7 @@ fn what_no_store_can_come_to_is_named() {
     }
 }
 
-/// Large values go through in pieces, and small ones together.
+/// Large values are split, and small ones are batched.
 #[test]
 fn chunks_are_neither_tiny_nor_huge() {
     #[derive(Default)]

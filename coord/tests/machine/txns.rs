@@ -45,7 +45,7 @@ fn store() -> Asked {
 }
 
 #[test]
-fn each_field_compares_in_each_way() {
+fn every_compare_target_supports_every_operator() {
     use CompareResult::{Equal, Greater, Less, NotEqual};
     let mut store = store();
     let outcomes = [
@@ -84,7 +84,7 @@ fn each_field_compares_in_each_way() {
 }
 
 #[test]
-fn a_key_that_is_not_has_zeros_but_no_value() {
+fn a_missing_key_compares_as_zero_and_fails_value_comparisons() {
     let mut store = store();
     let equal = CompareResult::Equal;
     assert!(holds(&mut store, compare("x", CompareTarget::Version, equal, TargetUnion::Version(0))));
@@ -145,7 +145,7 @@ fn all_conditions_must_hold() {
 }
 
 #[test]
-fn it_is_one_revision_whatever_it_changes() {
+fn all_writes_of_a_transaction_share_one_revision() {
     let mut store = store(); // at 4
     let response = store.txn(txn([
         op(get("a")),
@@ -167,7 +167,7 @@ fn it_is_one_revision_whatever_it_changes() {
 }
 
 #[test]
-fn one_that_changes_nothing_makes_no_revision() {
+fn a_transaction_without_changes_keeps_the_revision() {
     let mut store = store();
     let response = store.txn(txn([op(get("a")), op(delete("x", ""))]));
     assert_eq!(response.header.unwrap().revision, 4);
@@ -176,7 +176,7 @@ fn one_that_changes_nothing_makes_no_revision() {
 }
 
 #[test]
-fn nested_ones_compare_with_what_was_before() {
+fn nested_comparisons_see_the_state_before_the_transaction() {
     let mut store = store();
     let was_there =
         |key| compare(key, CompareTarget::Version, CompareResult::Greater, TargetUnion::Version(0));
@@ -194,7 +194,7 @@ fn nested_ones_compare_with_what_was_before() {
 }
 
 #[test]
-fn one_that_can_not_be_done_in_full_is_not_done() {
+fn a_failing_operation_aborts_the_whole_transaction() {
     let mut store = store();
     let first = op(put("first", ""));
     for (bad, error) in [
@@ -219,7 +219,7 @@ fn one_that_can_not_be_done_in_full_is_not_done() {
 }
 
 #[test]
-fn a_key_can_be_deleted_and_written_again_within_one() {
+fn a_transaction_can_delete_and_recreate_a_key() {
     // A deletion to the end of the key space is not looked at for duplicates, as in etcd.
     let mut store = store();
     let wipe = DeleteRangeRequest { prev_kv: true, ..delete("a", "\0") };
@@ -236,7 +236,7 @@ fn a_key_can_be_deleted_and_written_again_within_one() {
 }
 
 #[test]
-fn one_that_only_reads_can_be_answered_without_a_change() {
+fn a_read_only_transaction_gives_the_same_result_outside_the_log() {
     let mut store = store();
     let condition = compare("a", CompareTarget::Version, CompareResult::Equal, TargetUnion::Version(2));
     let request = txn_if(condition, vec![op(get("a")), op(txn([op(all())]))], vec![]);

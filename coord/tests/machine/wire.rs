@@ -50,7 +50,7 @@ fn commands_and_replies_survive_the_wire() {
 }
 
 #[test]
-fn what_is_no_command_gets_an_error_and_changes_nothing() {
+fn a_malformed_command_fails_and_changes_nothing() {
     let other = |version, op| command::Command { version, op, author: None }.encode_to_vec();
     let a_put = Some(command::command::Op::Put(put("a", "1")));
     let mut cases = vec![
@@ -82,7 +82,7 @@ fn what_is_no_command_gets_an_error_and_changes_nothing() {
 }
 
 #[test]
-fn a_reply_that_can_not_be_read_says_why() {
+fn a_malformed_reply_reports_the_cause() {
     let reply = command::CommandReply { version: FORMAT, result: None, revision: 1 };
     let decode = |reply: &command::CommandReply| Reply::try_from(Bytes::from(reply.encode_to_vec()));
     assert_eq!(decode(&reply), Err(ReplyError::Empty));

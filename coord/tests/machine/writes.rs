@@ -8,7 +8,7 @@ use quorate_coord::{
 use crate::support::{Asked, all, bytes, delete, get, op, put, range, revisions, txn};
 
 #[test]
-fn a_store_begins_at_revision_1_and_each_change_makes_one() {
+fn the_revision_starts_at_1_and_increases_with_each_change() {
     let mut store = Asked::default();
     assert_eq!(store.range(&all()).header.unwrap().revision, 1);
     assert_eq!(store.put("a", "1"), 2);
@@ -20,7 +20,7 @@ fn a_store_begins_at_revision_1_and_each_change_makes_one() {
 }
 
 #[test]
-fn a_key_counts_its_versions_and_begins_again_after_a_deletion() {
+fn a_keys_version_increases_and_resets_after_a_deletion() {
     let mut store = Asked::default();
     store.put("a", "1");
     store.put("b", "x");
@@ -34,7 +34,7 @@ fn a_key_counts_its_versions_and_begins_again_after_a_deletion() {
 }
 
 #[test]
-fn prev_kv_of_a_put_is_what_was_there() {
+fn a_put_returns_the_previous_value_on_request() {
     let mut store = Asked::default();
     let with_prev = |value| PutRequest { prev_kv: true, ..put("a", value) };
     assert_eq!(store.try_put(with_prev("1")).unwrap().prev_kv, None);
@@ -57,7 +57,7 @@ fn ignore_value_keeps_the_value_of_a_key_that_exists() {
 }
 
 #[test]
-fn ignore_lease_wants_a_key_that_exists() {
+fn ignore_lease_requires_an_existing_key() {
     let mut store = Asked::default();
     let keep = PutRequest { ignore_lease: true, ..put("a", "2") };
     assert_eq!(store.try_put(keep.clone()), Err(KvError::KeyNotFound));
@@ -68,7 +68,7 @@ fn ignore_lease_wants_a_key_that_exists() {
 }
 
 #[test]
-fn there_are_no_leases_to_bind_to() {
+fn a_put_with_an_unknown_lease_fails() {
     let mut store = Asked::default();
     let bound = PutRequest { lease: 7, ..put("a", "1") };
     assert_eq!(store.try_put(bound.clone()), Err(KvError::LeaseNotFound));
@@ -79,7 +79,7 @@ fn there_are_no_leases_to_bind_to() {
 }
 
 #[test]
-fn a_deletion_takes_one_key_a_range_or_all_from_one_on() {
+fn deletes_a_key_a_range_or_an_unbounded_range() {
     let mut store = Asked::default();
     for key in ["a", "a/1", "a/2", "b", "c", "d"] {
         store.put(key, key);
@@ -96,7 +96,7 @@ fn a_deletion_takes_one_key_a_range_or_all_from_one_on() {
 }
 
 #[test]
-fn compaction_forgets_what_was_superseded_and_nothing_else() {
+fn compaction_removes_only_superseded_versions() {
     let mut store = Asked::default();
     store.put("a", "1"); // 2
     store.put("a", "2"); // 3
@@ -130,7 +130,7 @@ fn compaction_forgets_what_was_superseded_and_nothing_else() {
 }
 
 #[test]
-fn hash_kv_is_of_a_revision_and_digest_of_everything() {
+fn hash_kv_covers_one_revision_and_the_digest_covers_all() {
     let mut store = Asked::default();
     store.put("a", "1");
     let (hash, revision) = store.0.hash_kv(0).unwrap();

@@ -69,7 +69,7 @@ async fn fill(node: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_new_nodes_have_what_a_backup_of_a_busy_one_has() {
+async fn a_backup_taken_under_load_restores_to_three_nodes() {
     let mut old = Cluster::manual(1).run(&[]).await;
     fill(&old.nodes[0]).await;
     // Somebody goes on writing all the time.
@@ -172,7 +172,7 @@ async fn three_new_nodes_have_what_a_backup_of_a_busy_one_has() {
 }
 
 #[tokio::test]
-async fn a_backup_that_is_damaged_or_of_this_very_cluster_is_refused_and_harms_nothing() {
+async fn restore_rejects_a_damaged_backup_and_a_reused_cluster_id() {
     let mut old = Cluster::manual(1).run(&[]).await;
     fill(&old.nodes[0]).await;
     let backup = old.dir.path().join("coord.backup");
@@ -294,7 +294,7 @@ async fn restore_refuses_invalid_bumps_and_warns_without_one() {
 }
 
 #[test]
-fn what_a_backup_is_not_is_said() {
+fn inspect_and_recover_reject_unrelated_files() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("text");
     fs::write(&file, "not a backup, but long enough to have a header and an end, were it one").unwrap();
@@ -305,7 +305,7 @@ fn what_a_backup_is_not_is_said() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_node_of_three_goes_on_alone_and_those_lost_are_not_let_in() {
+async fn forced_recovery_keeps_the_data_and_rejects_former_members() {
     let mut cluster = Cluster::manual(3).run(&[]).await;
     let mut acknowledged = BTreeMap::new();
     for n in 0..50 {

@@ -35,7 +35,7 @@ fn write(node: &Node, of: &Ca, takes: &[&Ca]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_authority_is_changed_without_a_restart_and_what_cannot_be_used_is_refused() {
+async fn sighup_rotates_the_ca_and_rejects_unusable_certificates() {
     let mut cluster = Cluster::manual(3);
     let [old, new] = [(); 2].map(|()| Ca::generate(ClusterId(CLUSTER)).unwrap());
     for node in &mut cluster.nodes {
@@ -83,7 +83,7 @@ async fn the_authority_is_changed_without_a_restart_and_what_cannot_be_used_is_r
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn those_for_clients_are_read_again_too() {
+async fn sighup_reloads_the_client_port_certificate() {
     let mut cluster = Cluster::manual(1);
     let node = &mut cluster.nodes[0];
     let files = "[client-tls]\ncert = \"client/node.pem\"\nkey = \"client/node.key\"\n[[members]]";
@@ -153,7 +153,7 @@ async fn is_served_by(node: &Node, ca: &Ca) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_certificates_outlives_a_hangup() {
+async fn a_node_without_certificates_survives_sighup() {
     let mut cluster = Cluster::manual(1);
     let node = &mut cluster.nodes[0];
     let is_tls =
@@ -167,7 +167,7 @@ async fn a_node_without_certificates_outlives_a_hangup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_may_be_a_name_that_is_not_known_yet() {
+async fn a_cluster_forms_while_a_peer_name_does_not_resolve() {
     let mut cluster = Cluster::manual(3);
     let third = cluster.nodes[2].port + 1;
     for node in &mut cluster.nodes {

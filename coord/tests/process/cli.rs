@@ -20,7 +20,7 @@ fn json(output: Output) -> Value {
 }
 
 #[tokio::test]
-async fn what_a_client_does_on_one_node_another_one_shows() {
+async fn client_commands_see_the_same_data_on_every_node() {
     let cluster = Cluster::start(3).await;
     let at = |node: usize| cluster.nodes[node].endpoint();
     let run = |node: usize, args: &[&str]| quorate_with("", &[args, &["--endpoints", &at(node)]].concat());
@@ -88,7 +88,7 @@ async fn what_a_client_does_on_one_node_another_one_shows() {
 }
 
 #[tokio::test]
-async fn a_dead_endpoint_is_passed_over_and_a_dead_cluster_is_reported() {
+async fn a_dead_endpoint_is_skipped_and_a_dead_cluster_is_reported() {
     let mut cluster = Cluster::start(3).await;
     let all = cluster.endpoints();
     cluster.nodes[0].kill();
@@ -118,7 +118,7 @@ async fn a_dead_endpoint_is_passed_over_and_a_dead_cluster_is_reported() {
 }
 
 #[test]
-fn whoever_waits_in_vain_is_soon_told_why() {
+fn a_connection_failure_is_reported_before_the_timeout() {
     let output = quorate_with("", &["put", "a", "1", "--timeout", "3", "--endpoints", "127.0.0.1:1"]);
     let said = String::from_utf8(output.stderr).unwrap();
     let (early, late) = said.split_once("error: ").unwrap();
@@ -127,14 +127,14 @@ fn whoever_waits_in_vain_is_soon_told_why() {
 }
 
 #[test]
-fn a_lock_that_nobody_can_be_asked_for_is_not_somebody_elses() {
+fn an_unreachable_cluster_is_not_reported_as_a_held_lock() {
     let args = ["lock", "a", "--wait", "0.2", "--timeout", "1", "--endpoints", "127.0.0.1:1"];
     let message = failed(&quorate_with("", &args));
     assert!(message.contains("is the cluster running?"), "{message}");
 }
 
 #[tokio::test]
-async fn a_leader_that_is_told_to_stop_hands_over_first() {
+async fn a_leader_transfers_leadership_on_shutdown() {
     let mut cluster = Cluster::start(3).await;
     for name in ["TERM", "INT"] {
         // On a busy machine another may be elected between the look and the signal: then there was nothing to hand over.
@@ -164,7 +164,7 @@ async fn stopped_leader_hands_over(cluster: &mut Cluster, signal: &str) -> bool 
 }
 
 #[tokio::test]
-async fn wrong_usage_is_2_and_bench_reports_what_it_measured() {
+async fn usage_errors_exit_with_2_and_bench_reports_its_results() {
     assert_eq!(quorate_with("", &["put", "a"]).status.code(), Some(2));
     assert_eq!(quorate_with("", &["get", "a", "--endpoints", "ftp://a:1"]).status.code(), Some(2));
     let cluster = Cluster::start(1).await;
@@ -181,7 +181,7 @@ async fn wrong_usage_is_2_and_bench_reports_what_it_measured() {
 }
 
 #[test]
-fn a_wrong_configuration_is_named_with_its_line() {
+fn configuration_errors_name_their_line() {
     let cluster = Cluster::manual(3);
     let node = &cluster.nodes[0];
     let file = node.dir.join("node.toml");
@@ -209,7 +209,7 @@ fn a_wrong_configuration_is_named_with_its_line() {
 }
 
 #[test]
-fn a_new_node_looks_for_certificates_for_clients_in_its_own_directory() {
+fn ca_issue_keeps_client_tls_paths_relative_and_never_overwrites() {
     let cluster = Cluster::manual(1);
     let model = cluster.nodes[0].config();
     let text = fs::read_to_string(&model).unwrap();
@@ -239,7 +239,7 @@ fn a_new_node_looks_for_certificates_for_clients_in_its_own_directory() {
 }
 
 #[tokio::test]
-async fn a_store_is_made_once_and_is_its_nodes_alone() {
+async fn a_store_is_bootstrapped_once_and_bound_to_its_node() {
     let dir = tempfile::tempdir().unwrap();
     let port = free_ports(1);
     let serve = |id: &str, cluster: &str, more: &[&str]| {
@@ -295,7 +295,7 @@ async fn a_store_is_made_once_and_is_its_nodes_alone() {
 }
 
 #[test]
-fn shells_and_readers_of_manuals_are_served() {
+fn generates_shell_completions_and_man_pages() {
     for shell in ["bash", "zsh", "fish"] {
         assert!(ok(quorate_with("", &["completions", shell])).contains("move-leader"), "{shell}");
     }

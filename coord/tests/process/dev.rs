@@ -105,7 +105,7 @@ async fn gone(pid: u32) {
 }
 
 #[tokio::test]
-async fn after_its_leader_is_killed_it_goes_on_and_a_second_run_has_the_data() {
+async fn dev_survives_a_leader_kill_and_resumes_with_its_data() {
     let dir = tempfile::tempdir().unwrap();
     let (data, port) = (dir.path().join("data"), free_ports(3));
     let mut dev = Dev::start(&data, port, &[]);
@@ -178,7 +178,7 @@ async fn without_restarts_a_killed_node_stays_dead() {
 }
 
 #[test]
-fn a_node_that_does_not_stop_is_killed_and_that_is_said() {
+fn a_node_that_does_not_stop_is_killed_and_reported() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = Dev::start(dir.path(), free_ports(1), &["--nodes", "1"]);
     let pid = dev.table(1)[0][1].clone();
@@ -193,7 +193,7 @@ fn a_node_that_does_not_stop_is_killed_and_that_is_said() {
 }
 
 #[test]
-fn one_node_is_a_cluster_too() {
+fn dev_runs_a_single_node() {
     let dir = tempfile::tempdir().unwrap();
     let port = free_ports(1);
     let mut dev = Dev::start(dir.path(), port, &["--nodes", "1", "--verbose"]);
@@ -206,7 +206,7 @@ fn one_node_is_a_cluster_too() {
 }
 
 #[test]
-fn a_port_in_use_a_file_and_a_strange_directory_are_refused_in_one_line() {
+fn dev_rejects_a_used_port_a_file_and_an_unrelated_directory() {
     let dir = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port().to_string();

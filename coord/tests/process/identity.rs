@@ -194,7 +194,7 @@ async fn a_storage_error_names_the_former_data() {
 }
 
 #[tokio::test]
-async fn only_a_members_own_answer_counts_for_it() {
+async fn health_reports_attribute_responses_by_member_id() {
     let site = Site::new();
     let [first, second, third] = site.ports;
     // On separate machines, all members advertise the same loopback URL.

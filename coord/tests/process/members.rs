@@ -92,7 +92,7 @@ async fn shrink(by: u16, id: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_lost_while_nodes_come_and_go() {
+async fn membership_changes_lose_no_acknowledged_write() {
     let mut cluster = Cluster::manual(3).run(&[]).await;
     let writer = Writer::start(cluster.nodes.iter().map(|node| node.port).collect());
     let by = cluster.nodes[0].port;
@@ -143,9 +143,9 @@ async fn nothing_is_lost_while_nodes_come_and_go() {
     assert_eq!(there, [last, 4, 5]);
 }
 
-/// It knows neither of the two that may lead it now, nor do those that it knows exist any more.
+/// The member knows neither of the new voters, and all peers that it knows have been removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_was_away_while_the_others_were_replaced_is_led_again() {
+async fn a_paused_member_catches_up_after_all_its_peers_are_replaced() {
     let mut cluster = Cluster::manual(3).run(&[]).await;
     let away = cluster.node(3).pid();
     signal(away, "STOP");
@@ -163,9 +163,9 @@ async fn a_member_that_was_away_while_the_others_were_replaced_is_led_again() {
     .await;
 }
 
-/// Where they were is what their last snapshots and their configurations say; only their books know better.
+/// Snapshots and configurations hold the old addresses. Only the address caches have the new ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_have_all_moved_find_each_other_after_all_were_down() {
+async fn nodes_with_new_addresses_reconnect_after_a_full_restart() {
     let mut cluster = Cluster::manual(3);
     for node in &mut cluster.nodes {
         node.configure("", "[snapshots]\nentries = 200\n");
@@ -203,9 +203,9 @@ async fn nodes_that_have_all_moved_find_each_other_after_all_were_down() {
     cluster.wait_for_leader().await;
 }
 
-/// Its disk was lost. Whoever starts it with nothing is told so, and so is the next, who leaves the flag out.
+/// After a lost disk, a start with `--bootstrap` is refused, and so is the next start without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_was_made_for_a_node_that_had_one_is_never_used() {
+async fn a_wiped_member_cannot_start_with_a_new_store() {
     let mut cluster = Cluster::manual(3).run(&[]).await;
     let led = cluster.wait_for_leader().await;
     let id = led % 3 + 1;
@@ -234,7 +234,7 @@ async fn supervise(node: &mut Node) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_started_before_it_was_added_stays() {
+async fn a_node_started_before_it_is_added_joins_and_keeps_running() {
     let mut cluster = Cluster::manual(3).run(&[]).await;
     let (by, port) = (cluster.nodes[0].port, free_ports(1));
     cluster.prepare(4, port);

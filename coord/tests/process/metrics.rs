@@ -56,7 +56,7 @@ pub(crate) async fn start(size: u16, tables: &str) -> Cluster {
 }
 
 #[test]
-fn whoever_connects_and_says_nothing_keeps_nobody_out() {
+fn idle_connections_do_not_block_scrapes() {
     let mut cluster = Cluster::make(1);
     let node = &mut cluster.nodes[0];
     let port = node.port + 2;
@@ -89,7 +89,7 @@ async fn ask_and_leave(port: u16, key: &'static str) {
 }
 
 #[tokio::test]
-async fn prometheus_is_told_what_happened() {
+async fn metrics_reflect_requests_and_cluster_state() {
     let mut cluster = start(3, "").await;
     let leader = cluster.wait_for_leader().await;
     let port = |id: u64| cluster.nodes.iter().find(|node| node.id == id).unwrap().port;
@@ -282,7 +282,7 @@ fn alias_row(alias: &etcd::Alias) -> String {
 }
 
 #[test]
-fn the_page_lists_all_metrics_and_no_others() {
+fn metrics_page_lists_exactly_the_exported_metrics() {
     let page = fs::read_to_string(docs().join("metrics.md")).unwrap();
     let shown: BTreeSet<String> =
         page.lines().filter(|line| line.starts_with("| `")).map(str::to_owned).collect();
@@ -326,7 +326,7 @@ fn is_known(name: &str) -> bool {
 }
 
 #[test]
-fn the_dashboard_asks_for_metrics_that_there_are() {
+fn the_dashboard_queries_only_known_metrics() {
     let text = fs::read_to_string(docs().join("grafana/quorate.json")).unwrap();
     let dashboard: Value = serde_json::from_str(&text).unwrap();
     let variables: BTreeSet<&str> = dashboard["templating"]["list"]

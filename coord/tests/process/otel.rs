@@ -48,7 +48,7 @@ impl TraceService for Collector {
 
 /// The collector answers while the test waits for a process to end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_is_one_trace_that_the_client_has_begun() {
+async fn a_forwarded_write_continues_the_clients_trace() {
     let collector = Collector::default();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());

@@ -1,11 +1,11 @@
-//! Signals that ask a node for something never end it. (SIGHUP is in `certificates.rs`; those that stop it are in `cli.rs`.)
+//! SIGUSR1 never terminates a node. SIGHUP is tested in `certificates.rs`, and SIGTERM and SIGINT in `cli.rs`.
 
 use crate::common;
 
 use common::{Cluster, signal};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_records_nothing_outlives_the_request_for_a_copy() {
+async fn a_node_without_recording_survives_sigusr1() {
     let mut cluster = Cluster::start(1).await;
     let node = &mut cluster.nodes[0];
     signal(node.pid(), "USR1");
@@ -14,10 +14,10 @@ async fn a_node_that_records_nothing_outlives_the_request_for_a_copy() {
     node.stop("TERM");
 }
 
-/// Which signals are caught is in `/proc`, so that nobody has to hit the moment in which a store is being opened.
+/// Reads the caught signals from `/proc`, so that the signal need not arrive exactly while the store opens.
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_can_be_asked_for_while_the_store_is_being_opened() {
+async fn sigusr1_is_handled_while_the_store_opens() {
     use std::{
         fs, thread,
         time::{Duration, Instant},

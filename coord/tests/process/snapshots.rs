@@ -49,7 +49,7 @@ async fn hash(node: &Node) -> Option<(u32, i64)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_away_until_its_entries_were_compacted_comes_back_by_a_snapshot() {
+async fn a_follower_behind_the_compacted_log_catches_up_from_a_snapshot() {
     let mut cluster = Cluster::make(3);
     for node in &mut cluster.nodes {
         node.configure("", "[snapshots]\nentries = 200\nkeep-entries = 20\n");

@@ -18,7 +18,7 @@ async fn put(node: &Node, key: &str, bytes: usize) -> Result<i64, Status> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_file_gets_shorter_while_clients_write_and_the_quota_holds() {
+async fn defragment_shrinks_the_file_under_load_and_the_quota_holds() {
     let mut cluster = Cluster::make(1);
     let node = &mut cluster.nodes[0];
     node.configure("", "[snapshots]\nentries = 100\nkeep-entries = 1\n");
@@ -79,7 +79,7 @@ fn own_memory(pid: u32) -> u64 {
 
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_only_json_needs_is_not_in_memory_before_the_first_request_in_json() {
+async fn the_json_gateway_is_initialized_on_first_use() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
     put(node, "a", 1).await.unwrap();

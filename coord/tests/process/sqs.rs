@@ -254,7 +254,7 @@ async fn the_query_protocol_is_served_except_to_web_pages() {
 }
 
 #[tokio::test]
-async fn an_attribute_that_xml_cannot_carry_has_the_checksum_of_what_is_sent() {
+async fn the_checksum_covers_attributes_as_sanitized_for_xml() {
     let cluster = cluster().await;
     let node = &cluster.nodes[0];
     let attribute =
@@ -273,7 +273,7 @@ async fn an_attribute_that_xml_cannot_carry_has_the_checksum_of_what_is_sent() {
 }
 
 #[tokio::test]
-async fn a_fifo_queue_may_be_told_that_it_is_one() {
+async fn the_fifo_attribute_can_be_repeated_but_not_changed() {
     let cluster = cluster().await;
     let node = &cluster.nodes[0];
     call(node, "CreateQueue", &json!({"QueueName": "q.fifo", "Attributes": {"FifoQueue": "true"}}));

@@ -189,7 +189,7 @@ async fn a_login_yields_a_token_with_the_users_permissions() {
 }
 
 #[tokio::test]
-async fn a_token_ends_with_its_password_and_its_user() {
+async fn a_password_change_or_user_deletion_invalidates_tokens() {
     let served = alone().await;
     enable(&served).await;
     let (mut auth, mut kv) = (served.auth().await, served.kv().await);
@@ -224,7 +224,7 @@ async fn a_token_ends_with_its_password_and_its_user() {
 
 /// The responses to an anonymous caller, alice and root.
 #[tokio::test]
-async fn each_service_asks_who_it_is() {
+async fn each_service_authorizes_its_caller() {
     let served = alone().await;
     enable(&served).await;
     let (mut auth, mut kv) = (served.auth().await, served.kv().await);

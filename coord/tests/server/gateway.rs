@@ -22,7 +22,7 @@ async fn answers(served: &Served, expected: &[(&str, &str, u16, &str)]) {
 }
 
 #[tokio::test]
-async fn it_answers_as_etcd_does() {
+async fn gateway_responses_match_etcd() {
     let served = alone().await;
     answers(
         &served,
@@ -67,7 +67,7 @@ async fn it_answers_as_etcd_does() {
 
 /// Parsing it would take a hundred times its size in memory.
 #[tokio::test]
-async fn a_request_of_very_many_parts_is_refused() {
+async fn rejects_a_request_with_too_many_json_objects() {
     let served = alone().await;
     let asked = format!(r#"{{"key":"Zm9v","x":[{}0]}}"#, "{},".repeat(50_000));
     let (status, text) = served.post("/v3/kv/range", &asked).await;
@@ -76,7 +76,7 @@ async fn a_request_of_very_many_parts_is_refused() {
 }
 
 #[tokio::test]
-async fn the_largest_value_goes_in_and_comes_out() {
+async fn the_largest_value_round_trips() {
     let served = alone().await;
     let value = "A".repeat((MAX_REQUEST_BYTES - 64) / 3 * 4);
     let (status, answer) = served.post("/v3/kv/put", &format!(r#"{{"key":"Zm9v","value":"{value}"}}"#)).await;

@@ -56,7 +56,7 @@ async fn connections_over_the_limit_are_closed() {
 }
 
 #[tokio::test]
-async fn a_request_may_be_as_large_as_the_limits_say() {
+async fn the_request_size_limit_is_configurable() {
     let served = limited(|limits| (limits.request_bytes, limits.txn_ops) = (2 << 20, 1)).await;
     let mut kv = served.kv().await;
     kv.put(put("a", &"x".repeat((2 << 20) - 64))).await.unwrap();
@@ -66,7 +66,7 @@ async fn a_request_may_be_as_large_as_the_limits_say() {
 }
 
 #[tokio::test]
-async fn a_request_that_does_not_end_is_refused_in_time() {
+async fn an_unfinished_request_times_out() {
     let served = limited(|limits| limits.request_seconds = 1).await;
     let mut grpc = Grpc::new(served.channel().await);
     grpc.ready().await.unwrap();

@@ -44,7 +44,7 @@ async fn until_waiting(served: &Served, name: &str, count: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_has_one_holder_and_each_a_larger_token() {
+async fn a_lock_is_exclusive_across_nodes_and_tokens_increase() {
     let (_network, nodes) = start(3).await;
     leader(&nodes).await;
     let nodes = std::sync::Arc::new(nodes);

@@ -119,7 +119,7 @@ async fn divergence_raises_an_alarm_for_the_minority_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_moved_by_the_leader_alone() {
+async fn only_the_leader_accepts_move_leader() {
     let (_network, nodes) = start(3).await;
     let led = leader(&nodes).await;
     let other = *nodes.keys().find(|id| **id != led).unwrap();

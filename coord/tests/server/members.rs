@@ -248,7 +248,7 @@ async fn a_member_that_lost_its_state_is_stopped() {
 /// In a mixed-version cluster, even newer nodes refuse new commands until the cluster version allows them.
 /// Older nodes then stop, because they cannot apply those commands.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_newer_release_does_not_run_ahead_of_the_others() {
+async fn new_commands_wait_for_the_cluster_version() {
     let (network, next) = (MemoryNetwork::new(), FORMAT + 1);
     let mut nodes = Nodes::new();
     for id in 1..=3 {

@@ -46,7 +46,7 @@ async fn keys_are_put_read_and_deleted() {
 }
 
 #[tokio::test]
-async fn transactions_write_or_only_read() {
+async fn read_only_transactions_bypass_the_log() {
     let served = alone().await;
     let mut kv = served.kv().await;
     let mut request = txn([op(put("a", "1")), op(get("a"))]);
@@ -138,7 +138,7 @@ async fn requests_are_bounded_in_size() {
 }
 
 #[tokio::test]
-async fn a_node_says_how_it_is() {
+async fn status_reports_the_leader_indexes_and_sizes() {
     let served = alone().await;
     let (mut kv, mut maintenance) = (served.kv().await, served.maintenance().await);
     let empty = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
@@ -154,7 +154,7 @@ async fn a_node_says_how_it_is() {
 }
 
 #[tokio::test]
-async fn hashes_follow_what_is_stored() {
+async fn hashes_reflect_the_stored_data() {
     let served = alone().await;
     let (mut kv, mut maintenance) = (served.kv().await, served.maintenance().await);
     kv.put(put("a", "1")).await.unwrap();
@@ -225,7 +225,7 @@ async fn health_and_reflection_are_served() {
 }
 
 #[tokio::test]
-async fn a_stopped_node_says_so_and_a_server_stops_with_clients_connected() {
+async fn a_stopped_node_or_server_is_unavailable_to_connected_clients() {
     let served = alone().await;
     let mut kv = served.kv().await;
     kv.put(put("a", "1")).await.unwrap();
@@ -238,7 +238,7 @@ async fn a_stopped_node_says_so_and_a_server_stops_with_clients_connected() {
 }
 
 #[tokio::test]
-async fn a_server_does_not_wait_for_ever_for_a_stream_that_stays_open() {
+async fn shutdown_completes_despite_an_open_stream() {
     let served = alone().await;
     let mut health = tonic_health::pb::health_client::HealthClient::new(served.channel().await);
     let request = tonic_health::pb::HealthCheckRequest { service: "etcdserverpb.KV".to_owned() };

@@ -166,7 +166,7 @@ async fn a_client_ca_admits_only_its_own_clients() {
 }
 
 #[tokio::test]
-async fn certificates_are_renewed_while_it_serves() {
+async fn certificates_are_reloaded_without_dropping_connections() {
     let [old, new] = [(); 2].map(|()| authority());
     let files = Files::new(&old, None);
     let (tls, served) = files.serve().await;

@@ -170,7 +170,7 @@ async fn a_watch_starts_at_any_uncompacted_revision() {
 
 /// The watch starts before the recent changes, so its events come from the history of the keys.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_from_long_ago_misses_nothing() {
+async fn a_watch_from_an_old_revision_misses_no_events() {
     let served = alone().await;
     let mut kv = served.kv().await;
     let per_txn = 128;
@@ -250,7 +250,7 @@ async fn an_unread_large_response_blocks_others_until_its_client_leaves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_has_many_watches_that_come_and_go() {
+async fn one_stream_creates_and_cancels_several_watches() {
     let served = alone().await;
     let mut kv = served.kv().await;
     let mut stream = Stream::open(&served).await;
@@ -394,7 +394,7 @@ async fn a_large_revision_is_fragmented_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_ends_with_the_server_and_if_asked_without_a_leader() {
+async fn a_stream_ends_on_shutdown_or_on_losing_a_required_leader() {
     let (network, mut nodes) = start(3).await;
     leader(&nodes).await;
     let mut stream = Stream::try_open(nodes[&1].channel().await, true).await.unwrap();

@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_ends_after_the_total_or_the_time() {
+    fn the_load_stops_at_its_total_or_deadline() {
         let shared = |left, deadline| Shared {
             work: Work::Lock { names: 1 },
             left: AtomicU64::new(left),
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_has_its_size_and_is_no_single_byte_repeated() {
+    fn values_have_the_requested_size_and_varied_bytes() {
         assert_eq!(value(0).len(), 0);
         let value = value(256);
         assert_eq!(value.len(), 256);

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_found_by_id_name_or_as_etcd_shows_it() {
+    fn finds_a_member_by_id_name_or_hexadecimal_id() {
         let member = |id, name: &str| Member { id, name: name.into(), ..Member::default() };
         let members = [member(1, "n1"), member(16, "1"), member(0x8e9e_05c5_2164_694d, "")];
         let id = |wanted| find(&members, wanted).map(|member| member.id);

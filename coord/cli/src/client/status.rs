@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_that_does_not_answer_has_its_row_too() {
+    fn an_unreachable_endpoint_gets_a_row_with_its_error() {
         let header = ResponseHeader { member_id: 2, ..ResponseHeader::default() };
         let status =
             StatusResponse { header: Some(header), leader: 2, db_size: 2048, ..StatusResponse::default() };

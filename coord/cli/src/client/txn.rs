@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comparisons_then_success_then_failure() {
+    fn parses_comparisons_and_both_branches() {
         let txn = parse(
             "# a comment\nvalue(\"k (1)\") != \"old value\"\nmod(k2) > \"0\"\nver(k3)=1\n\n\
              put k 'new value'\nget k --prefix --limit 3\n\ndel k --prev\n\n",
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn no_comparisons_and_no_failure_are_fine() {
+    fn each_section_of_a_transaction_is_optional() {
         let txn = parse("\nput a -1").unwrap();
         assert_eq!((txn.compare.len(), txn.success.len(), txn.failure.len()), (0, 1, 0));
         let txn = parse("ver(a) = 0\n\n\nput a 1").unwrap();

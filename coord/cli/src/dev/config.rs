@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_share_the_cores_and_each_has_one_at_least() {
+    fn nodes_share_the_cores_with_at_least_one_each() {
         let shared = [(1, 3), (2, 3), (8, 3), (8, 1)].map(|(cores, nodes)| share(cores, nodes));
         assert_eq!(shared, [1, 1, 2, 8]);
     }

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_in_use_is_named_and_nothing_is_made() {
+    fn a_port_in_use_is_reported_before_nodes_are_created() {
         let dir = tempfile::tempdir().unwrap();
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();

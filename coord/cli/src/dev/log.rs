@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_files_hold_the_newest_lines_and_no_more() {
+    fn rotation_keeps_the_newest_lines_in_two_files() {
         let dir = tempfile::tempdir().unwrap();
         for n in 0..10 {
             // Reopen each time, as successive starts do.

@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn if_every_node_is_full_only_what_finds_no_room_waits() {
+    async fn only_the_rejected_watch_pauses_when_every_node_is_full() {
         let mut task = task([(State::Live, false), (State::Asked(2), false)]);
         let reason = "rpc error: code = ResourceExhausted desc = etcdserver: too many requests";
         assert!(task.canceled(2, 0, reason).is_err(), "there is one node, which is tried once more");
@@ -583,7 +583,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_node_can_not_take_now_is_for_the_next_one() {
+    async fn a_temporary_rejection_moves_the_stream_to_the_next_node() {
         let (live, again, new) = ((State::Live, false), (State::Asked(2), false), (State::Asked(2), true));
         for (watches, code, goes_on) in [
             ([live, again], "Unavailable", true),

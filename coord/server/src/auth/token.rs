@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_lives_for_as_long_as_it_is_used() {
+    fn each_use_extends_a_tokens_lifetime() {
         let token = claim().sign(&key(1));
         let tokens = Tokens::new(TOKEN_LIFETIME);
         let good = |tokens: &Tokens, at| tokens.open_at(ISSUED + at, token.as_bytes(), &key(1), 7).is_ok();

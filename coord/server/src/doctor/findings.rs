@@ -598,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn blocked_udp_is_told_from_other_causes_of_a_missing_leader() {
+    fn distinguishes_blocked_udp_from_other_causes_of_no_leader() {
         let suspected = |leaderless: &[usize], change: fn(&mut Facts)| {
             let all = found(|facts| {
                 for node in leaderless {

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_wrong_clock_does_not_decide() {
+    fn one_skewed_clock_does_not_set_the_agreed_time() {
         const NOW: u64 = 10_000_000;
         const HOUR: u64 = 3_600_000;
         let at = Instant::now();

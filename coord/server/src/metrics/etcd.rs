@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_etcd_has_too_is_found_with_its_labels_by_their_names_there() {
+    fn aliases_use_etcds_metric_and_label_names() {
         let (node, peer, control) = (("node", "1"), ("peer", "2"), ("class", "control"));
         for (ours, theirs) in [
             (key("quorate_has_leader", &[node]), Some(key("etcd_server_has_leader", &[node]))),

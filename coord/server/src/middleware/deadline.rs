@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_a_number_and_a_unit() {
+    fn parses_the_grpc_timeout_header() {
         let of = |text: &str| of(&HeaderMap::from_iter([(TIMEOUT.clone(), text.parse().unwrap())]));
         assert_eq!(of("2S"), Some(Duration::from_secs(2)));
         assert_eq!(of("99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));

@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_single_message_is_handed_on_when_its_body_has_ended() {
+    async fn a_unary_message_is_forwarded_when_its_body_ends() {
         let intake = intake(BUDGET_BYTES);
         let (send, body) = body();
         let mut body = intake.whole(body);
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_does_not_come_in_time_is_refused_and_sooner_if_others_need_its_room() {
+    async fn a_stalled_request_times_out_or_is_evicted_for_a_newer_one() {
         let intake = intake(2 * REQUEST_OVERHEAD);
         let (_first, first) = body();
         let (_second, second) = body();
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn messages_of_a_stream_are_handed_on_as_each_is_whole() {
+    async fn streamed_messages_are_forwarded_once_complete() {
         let all = [0, 0, 0, 0, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 8, 9];
         for cut in 1..all.len() {
             let intake = intake(BUDGET_BYTES);
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_known_which_methods_take_several_messages() {
+    fn the_client_streaming_list_matches_the_descriptors() {
         let mut found = BTreeSet::new();
         for definitions in [
             DESCRIPTORS,

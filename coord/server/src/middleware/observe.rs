@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_ends_when_its_client_gives_it_no_more_time() {
+    async fn a_request_fails_at_its_clients_deadline() {
         let mut services = ObserveLayer::new(&[], 1).unwrap().layer(Never);
         let request = Request::post("/v3lockpb.Lock/Lock").header("grpc-timeout", "5m").body(()).unwrap();
         let answer = services.call(request).await.unwrap();

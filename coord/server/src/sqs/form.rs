@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn no_byte_grows_beyond_what_is_budgeted() {
+    fn conversion_to_json_stays_within_the_expansion_factor() {
         for byte in 0..=u8::MAX {
             for spelling in [vec![byte], format!("%{byte:02x}").into()] {
                 let form = [b"Action=A&X=", &*spelling.repeat(100)].concat();

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_text_stays_text() {
+    fn user_text_is_escaped_in_xml() {
         let xml = response("A", &json!({"Successful": [{"Id": "<&\r\u{1}"}], "Tags": {"<b>": "v"}}), 7);
         let result = "<AResult><AResultEntry><Id>&lt;&amp;&#xD;\u{fffd}</Id></AResultEntry>\
                       <Tag><Key>&lt;b&gt;</Key><Value>v</Value></Tag></AResult>\

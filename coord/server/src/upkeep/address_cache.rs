@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_written_is_read_by_the_same_cluster_and_anything_else_is_no_book() {
+    async fn the_cache_round_trips_and_ignores_foreign_or_invalid_files() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("members.toml");
         let book = Book::open(&path, 7);

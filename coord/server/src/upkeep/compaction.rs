@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_young_enough_is_kept() {
+    fn compaction_keeps_the_retention_window() {
         let hours = |hours| AutoCompaction::Periodic(HOUR * hours);
         assert_eq!(compactions(hours(1), 200), [(60, 1), (120, 61), (180, 121)]);
         assert_eq!(compactions(hours(10), 800), [(600, 1), (660, 61), (720, 121), (780, 181)]);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_said_as_to_etcd() {
+    fn parses_etcds_mode_and_retention_syntax() {
         let parse = |mode: &str, retention: &str| AutoCompaction::parse(mode, retention);
         assert_eq!(parse("periodic", "1"), Ok(Some(AutoCompaction::Periodic(HOUR))));
         assert_eq!(parse("periodic", "1h30m"), Ok(Some(AutoCompaction::Periodic(HOUR * 3 / 2))));

@@ -27,7 +27,7 @@ async fn seen(ctx: &Context, current: bool) -> Arc<View> {
 }
 
 #[tokio::test]
-async fn a_state_over_the_quota_raises_no_alarm_while_it_is_old_or_being_freed() {
+async fn no_quota_alarm_while_the_state_is_stale_or_being_compacted() {
     let ctx = Context { node: lone_node(Machine::new()).await };
     let (views, view) = watch::channel(Some(seen(&ctx, false).await));
     let watching = tokio::spawn(alarms::watch_space(ctx.clone(), 1, view));
@@ -44,7 +44,7 @@ async fn a_state_over_the_quota_raises_no_alarm_while_it_is_old_or_being_freed()
 
 /// The view must update although nothing is applied. Otherwise freed memory would count against the quota.
 #[tokio::test]
-async fn the_view_follows_what_is_freed_after_a_compaction() {
+async fn the_view_tracks_memory_freed_by_compaction() {
     let put = PutRequest { key: "a".into(), ..PutRequest::default() };
     let mut machine = Machine::new();
     machine.apply_command(Command::Put(put.clone()));

@@ -176,7 +176,7 @@ pub(crate) fn observe(seed: u64, rounds: usize) -> [(&'static str, u64); 9] {
 /// The store of release 0.1.0 computed these values, so they must not change. The exception is `events`, which
 /// includes a later correction: a key that one transaction deletes and puts again has no previous value.
 #[test]
-fn a_log_gives_the_results_that_it_gave_in_the_first_release() {
+fn a_fixed_workload_matches_the_first_release() {
     let expected = [
         ("replies", 13086225025714503593),
         ("reads", 7379593701289691976),

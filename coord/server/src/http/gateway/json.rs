@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_written_as_etcd_does() {
+    fn responses_are_encoded_like_etcds() {
         let header = ResponseHeader { cluster_id: u64::MAX, member_id: 1, revision: 4, raft_term: 2 };
         let kv = KeyValue {
             key: "foo".into(),
@@ -208,7 +208,7 @@ mod tests {
 
     /// Matches etcd's response at `/v3/auth/user/list` byte for byte.
     #[test]
-    fn what_means_something_in_html_is_written_as_a_number() {
+    fn html_special_characters_are_escaped() {
         let name = "a<b>&\u{2028}\u{1}\"\\\u{7f}é";
         let users = AuthUserListResponse { header: None, users: vec![name.into()] };
         assert_eq!(
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_taken_in_all_the_forms_that_etcd_takes() {
+    fn accepts_every_request_spelling_that_etcd_accepts() {
         let whole = RangeRequest {
             key: "foo".into(),
             range_end: "fop".into(),
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_is_an_invalid_argument() {
+    fn malformed_json_is_an_invalid_argument() {
         for text in [
             "{\"key\":",
             "{'key':'Zm9v'}",
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nests_without_end_is_refused() {
+    fn rejects_excessive_json_nesting() {
         let text = r#"{"success":[{"request_txn":"#.repeat(10_000);
         let error = first(text.as_bytes(), &definition("etcdserverpb.TxnRequest")).unwrap_err();
         assert!(error.message().contains("recursion limit"), "{error}");

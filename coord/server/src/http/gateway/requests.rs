@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_are_found_however_they_are_cut() {
+    fn objects_are_split_regardless_of_chunk_boundaries() {
         let parts = [r#"{"a":"}{\"]","b":[{}]}"#, "\n[]", r#" {"c":"\\"}"#];
         let text = parts.concat() + " {";
         for size in 1..text.len() {

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_found_whole_and_after_both_prefixes() {
+    fn paths_match_exactly_under_both_prefixes() {
         let path = |path| ROUTES.find(path).map(|method| method.path.as_str());
         assert_eq!(path("/v3/kv/range"), Some("/etcdserverpb.KV/Range"));
         assert_eq!(path("/v3beta/kv/range"), Some("/etcdserverpb.KV/Range"));

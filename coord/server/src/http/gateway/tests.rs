@@ -176,7 +176,7 @@ async fn next(body: &mut Body) -> String {
 }
 
 #[tokio::test]
-async fn each_request_in_a_body_is_answered_by_a_line_and_the_answer_ends_with_them() {
+async fn each_streamed_request_gets_one_response_line() {
     let two = "{\"result\":{\"ID\":\"7\",\"TTL\":\"1\"}}\n{\"result\":{\"ID\":\"9\",\"TTL\":\"2\"}}\n";
     let path = "/v3/lease/keepalive";
     assert_eq!(post(path, "{\"ID\":7}{\"ID\":\"9\"}\n").await, (StatusCode::OK, two.into()));
@@ -189,7 +189,7 @@ async fn each_request_in_a_body_is_answered_by_a_line_and_the_answer_ends_with_t
 }
 
 #[tokio::test]
-async fn an_answer_comes_before_the_next_request_is_there() {
+async fn a_response_does_not_wait_for_the_next_request() {
     let (requests, body) = mpsc::channel(1);
     let body = StreamBody::new(
         ReceiverStream::new(body).map(|part: &str| Ok::<_, Status>(Frame::data(part.into()))),
@@ -206,7 +206,7 @@ async fn an_answer_comes_before_the_next_request_is_there() {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_when_its_client_has_said_all() {
+async fn a_watch_continues_after_the_request_body_ends() {
     let body = Body::new(Full::from("{\"create_request\":{}}"));
     let (_, mut answers) = ask(&Echo::default(), Request::builder().uri("/v3/watch"), body).await;
     assert_eq!(next(&mut answers).await, "{\"result\":{\"watch_id\":\"1\",\"created\":true}}\n");
@@ -242,7 +242,7 @@ async fn a_watch_ends_when_its_client_has_left() {
 }
 
 #[tokio::test]
-async fn a_request_that_is_too_late_has_not_succeeded() {
+async fn an_expired_deadline_returns_gateway_timeout() {
     for limit in ["20m", "1n"] {
         let never = Body::new(StreamBody::new(tokio_stream::pending::<Result<Frame<Bytes>, Status>>()));
         let request = Request::builder().uri("/v3/lease/grant").header("Grpc-Timeout", limit);
@@ -254,7 +254,7 @@ async fn a_request_that_is_too_late_has_not_succeeded() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_the_status_if_it_comes_first_and_else_the_last_line() {
+async fn a_stream_error_sets_the_status_or_becomes_the_last_line() {
     let refused = "{\"error\":{\"grpc_code\":5,\"http_code\":404,\"message\":\"no \\u003cwatch\\u003e\",\
                    \"http_status\":\"Not Found\"}}\n";
     let first = post("/v3/watch", "{}").await;
@@ -272,7 +272,7 @@ async fn a_refusal_is_the_status_if_it_comes_first_and_else_the_last_line() {
 }
 
 #[tokio::test]
-async fn what_is_said_of_a_client_reaches_the_service() {
+async fn client_identity_and_metadata_reach_the_service() {
     let echo = Echo::default();
     let name = ClientName(Some("ann".into()));
     let request = Request::builder()
@@ -300,7 +300,7 @@ async fn what_is_said_of_a_client_reaches_the_service() {
 }
 
 #[tokio::test]
-async fn a_page_from_elsewhere_in_a_browser_changes_nothing() {
+async fn rejects_cross_origin_browser_requests() {
     let (here, ok, no) = ("http://127.0.0.1:2379", StatusCode::OK, StatusCode::FORBIDDEN);
     for (headers, expected) in [
         (&[][..], ok),
@@ -326,7 +326,7 @@ async fn a_page_from_elsewhere_in_a_browser_changes_nothing() {
 }
 
 #[tokio::test]
-async fn no_more_is_taken_in_than_a_message_may_have() {
+async fn rejects_a_body_over_the_message_limit() {
     for path in ["/v3/lease/grant", "/v3/watch"] {
         let endless = tokio_stream::iter(std::iter::repeat_with(|| {
             Ok::<_, Status>(Frame::data(" ".repeat(1 << 16).into()))

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_is_cut_only_for_clients_that_can_put_it_together() {
+    fn a_revision_is_split_only_if_the_client_accepts_fragments() {
         let large = 800 << 10;
         assert_eq!(shape(&[(2, 1), (3, 1), (3, 1)], false), [(3, 3, false)]);
         assert_eq!(shape(&[(2, large), (3, large), (4, 1)], false), [(2, 1, false), (4, 2, false)]);
