@@ -1,15 +1,12 @@
 //! Real processes under SIGKILL: no acknowledged write is lost, and all nodes converge.
 //!
-//! Every installed package's name and version, and as many available ones as make up 10,000 keys, are written through
-//! concurrent clients to all nodes of a three-node cluster. Meanwhile nodes are killed at random moments, the leader
-//! above all, one or several at a time, and started again. Then every node is asked for everything.
+//! Concurrent clients write 10,000 generated keys through all nodes of a three-node cluster. Meanwhile one or several
+//! nodes, most often the leader, are killed at random moments and restarted. Then every key is read from every node.
 
 use crate::common;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    hash::{DefaultHasher, Hash as _, Hasher as _},
-    process::Command,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
@@ -27,7 +24,7 @@ use quorate_coord::pb::{
 };
 use tonic::{Status, transport::Channel};
 
-/// At least so many different keys.
+/// The number of distinct keys.
 const KEYS: usize = 10_000;
 
 const WRITERS: u64 = 24;
@@ -55,15 +52,15 @@ async fn every_acknowledged_write_survives_sigkill_on_every_node() {
         |text| text.parse().expect("QUORATE_TEST_SEED is a number"),
     );
     println!("seed {seed}: repeat the plan (not the timing) with QUORATE_TEST_SEED={seed}");
-    let (rows, source) = rows();
-    println!("{} rows of {source}", rows.len());
+    let rows = rows(Random(!seed));
 
     let mut cluster = Cluster::start(3).await;
     let started = Instant::now();
     let progress = Arc::new(Progress::default());
     let writers: Vec<_> = (0..WRITERS)
         .map(|id| {
-            let rows = rows.iter().filter(|(key, _)| writer_of(key) == id).cloned().collect();
+            // Each key has one writer, so its puts are sequential.
+            let rows = rows.iter().skip(id as usize).step_by(WRITERS as usize).cloned().collect();
             let clients = cluster.nodes.iter().map(Node::kv).collect();
             tokio::spawn(write(rows, clients, Random(seed ^ (id + 1)), progress.clone()))
         })
@@ -172,11 +169,7 @@ async fn write(
                 assert!(attempt < 1_000, "{key} can't be written");
                 let value = format!("{version} round {round} attempt {attempt}");
                 let client = random.index(clients.len());
-                let put = PutRequest {
-                    key: key.clone().into(),
-                    value: value.clone().into(),
-                    ..PutRequest::default()
-                };
+                let put = PutRequest::new(key.as_str(), value.as_str());
                 match tokio::time::timeout(PUT_TIMEOUT, clients[client].put(put)).await {
                     Ok(Ok(answer)) => {
                         let revision = answer.into_inner().header.unwrap().revision;
@@ -310,54 +303,17 @@ impl Progress {
     }
 }
 
-/// Names and versions of packages, and where they are from.
-fn rows() -> (Vec<(String, String)>, String) {
-    let installed = output("dpkg-query", &["-W", "-f", "${Package}\t${Version}\n"]);
-    let mut rows: Vec<(String, String)> = installed
-        .lines()
-        .filter_map(|line| line.split_once('\t'))
-        .map(|(package, version)| (format!("package/{package}"), version.to_owned()))
-        .collect();
-    let from_dpkg = rows.len();
-    let mut keys: BTreeSet<String> = rows.iter().map(|(key, _)| key.clone()).collect();
-    let available = output("apt-cache", &["dumpavail"]);
-    let mut package = None;
-    for line in available.lines() {
-        if keys.len() >= KEYS {
-            break;
-        }
-        match (line.split_once(": "), &package) {
-            (Some(("Package", name)), _) => package = Some(format!("package/{name}")),
-            (Some(("Version", version)), Some(key)) if keys.insert(key.clone()) => {
-                rows.push((key.clone(), version.to_owned()));
-            }
-            _ => {}
-        }
-    }
-    let from_apt = rows.len() - from_dpkg;
-    let generated = KEYS.saturating_sub(keys.len());
-    rows.extend((0..generated).map(|n| (format!("generated/{n:05}"), format!("1.{n}"))));
-    let source =
-        format!("dpkg-query ({from_dpkg}), apt-cache dumpavail ({from_apt}), generated ({generated})");
-    (rows, source)
-}
-
-/// What a program prints; nothing, if there is no such program.
-fn output(program: &str, args: &[&str]) -> String {
-    match Command::new(program).args(args).output() {
-        Ok(output) => String::from_utf8_lossy(&output.stdout).into_owned(),
-        Err(error) => {
-            println!("no {program} here ({error})");
-            String::new()
-        }
-    }
-}
-
-/// A key always has the same writer, so that its puts follow each other.
-fn writer_of(key: &str) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    key.hash(&mut hasher);
-    hasher.finish() % WRITERS
+/// Generates distinct keys that resemble package names in length and shared prefixes, each with a version string.
+fn rows(mut random: Random) -> Vec<(String, String)> {
+    const PREFIXES: [&str; 4] = ["", "lib", "python3-", "golang-github-"];
+    let row = |n: usize| {
+        let prefix = PREFIXES[random.index(PREFIXES.len())];
+        let length = 2 + random.below(20);
+        let name: String = (0..length).map(|_| char::from(b'a' + random.below(26) as u8)).collect();
+        let version = format!("{}.{}-{}", random.below(10), random.below(1_000), random.below(20));
+        (format!("package/{prefix}{name}-{n}"), version)
+    };
+    (0..KEYS).map(row).collect()
 }
 
 /// splitmix64.
