@@ -50,7 +50,7 @@
 //! | Figure 2, "Rules for Servers"; Figure 4 | terms, roles | `raft.rs`, `receive.rs` |
 //! | Figure 2, RPCs | messages and their encoding | `message.rs`, `wire.rs` |
 //! | §5.2, §5.4.1; diss. 4.2.3, 9.6 | elections, pre-vote, leader stickiness | `election.rs` |
-//! | §5.3; diss. 10.2.1 | replication, consistency check, pipelining | `replication.rs`, `progress.rs` |
+//! | §5.3; diss. 10.2.2 | replication, consistency check, pipelining | `replication.rs`, `progress.rs` |
 //! | §5.4.2, Figure 8 | commit rule | `replication.rs`, `quorum.rs` |
 //! | §6; diss. 4.1, 4.3 | membership, joint quorums | `membership.rs`, `memberships.rs`, `quorum.rs` |
 //! | §6; diss. 4.2 | membership changes, learner catch-up, leader removal | `change.rs`, `reconfigure.rs` |

@@ -120,7 +120,7 @@ impl Raft {
     }
 
     /// Sends one peer the entries that it lacks. `Replicate` pipelines appends without waiting for replies
-    /// (dissertation 10.2.1); `Probe` sends a single append to find where the logs match.
+    /// (dissertation 10.2.2); `Probe` sends a single append to find where the logs match.
     #[inline(always)]
     fn replicate_to(&mut self, at: usize) {
         while let Role::Leader(leader) = &self.role
