@@ -1,6 +1,6 @@
 //! Clusters in one process, over QUIC on loopback.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use quorate::{Error, Stopped, members::MembershipError};
 
@@ -124,9 +124,11 @@ async fn a_node_cannot_evict_a_member_by_advertising_its_address() {
         .listen(address().parse().unwrap())
         .peers(&site.addresses)
         .secret(&*SECRET);
-    // Joining takes a fraction of this.
-    let started = tokio::time::timeout(Duration::from_secs(3), mistaken.start(Counter::default())).await;
-    assert!(started.is_err(), "{started:?}");
+    let health = mistaken.health();
+    let start = tokio::spawn(mistaken.start(Counter::default()));
+    let refusal = "another node is running at the advertised address";
+    until(async || health.status().await.problem.is_some_and(|why| why.contains(refusal))).await;
+    assert!(!start.is_finished());
     let ids: Vec<u64> = nodes[2].members().await.unwrap().iter().map(|member| member.id.0).collect();
     assert_eq!(ids, [1, 2, 3]);
 }

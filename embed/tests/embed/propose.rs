@@ -57,6 +57,7 @@ async fn a_command_that_was_sent_is_unknown_at_its_deadline() {
     let leader = nodes.remove(leader(&nodes).await);
     leader.propose(1).await.unwrap();
     stop_all(&nodes).await;
+    pause();
     let result = within(leader.propose(1)).await;
     assert!(matches!(&result, Err(Error::Unknown(why)) if why.contains("within 3s")), "{result:?}");
 }

@@ -180,12 +180,10 @@ async fn nodes_join_and_leave() {
 }
 
 /// With a lease of an hour, a leader serves reads without hearing from anybody; and says what it can't.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn reads_keep_what_they_promise() {
-    let cluster = Cluster::start_with(3, |builder| {
-        patient(builder).lease_reads(true).request_timeout(Duration::from_secs(2))
-    })
-    .await;
+    let leased = |builder| patient(builder).lease_reads(true).request_timeout(Duration::from_secs(2));
+    let cluster = Cluster::in_virtual_time(3).started(leased).await;
     campaigns(&cluster, ONE).await;
     let node = cluster.node(ONE);
     within(node.propose("word")).await.unwrap();
@@ -196,7 +194,7 @@ async fn reads_keep_what_they_promise() {
             assert_eq!(within(read(id, consistency)).await.unwrap(), ["word"], "node {id}, {consistency:?}");
         }
     }
-    within(async { while node.status().await.unwrap().raft.lease_until.is_none() {} }).await;
+    until_status(node, |status| status.raft.lease_until.is_some()).await;
     cluster.network.isolate(ONE);
     assert_eq!(within(read(ONE, Consistency::Lease)).await.unwrap(), ["word"]);
     assert_eq!(within(read(ONE, Consistency::AtLeast(written))).await.unwrap(), ["word"]);

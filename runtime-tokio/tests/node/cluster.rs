@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{GroupId, Index, Message, NodeId};
-use quorate_runtime_tokio::{BoxFuture, ForwardError, Host, Inbound, ProposeError, ReadError, Transport};
+use quorate_runtime_tokio::{BoxFuture, ForwardError, Inbound, ProposeError, ReadError, Transport};
 
 use crate::support::{Cluster, ELECTION, GROUP, Place, Words, until, until_status, within};
 
@@ -40,22 +40,18 @@ async fn every_node_takes_proposals_and_reads_what_was_acknowledged() {
 #[tokio::test(start_paused = true)]
 async fn a_cluster_that_starts_elects_at_once_and_waits_for_no_timeout() {
     let never = |config: &mut quorate_core::Config| config.election_timeout = Duration::from_secs(3_600);
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::in_virtual_time(3);
     for (word, place) in [("first start", 1), ("second start", 2)] {
-        for id in cluster.ids() {
-            let host = Host::builder(id).in_virtual_time(|_| Duration::from_millis(1));
-            let host = host.transport(cluster.network.transport(id));
-            cluster.start_node(id, |builder| builder.virtual_host(host).config(never)).await;
-        }
+        cluster = cluster.started(|builder| builder.config(never)).await;
         cluster.leader().await;
         assert_eq!(within(cluster.node(NodeId(1)).propose(word)).await, Ok(Place(place)));
         cluster.shutdown().await;
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_is_cut_off_is_replaced_and_comes_back() {
-    let cluster = Cluster::start_with(3, |builder| builder.request_timeout(ELECTION * 5)).await;
+    let cluster = Cluster::in_virtual_time(3).started(|builder| builder.request_timeout(ELECTION * 5)).await;
     let old = cluster.leader().await;
     within(propose(&cluster, old, "before")).await;
     cluster.network.isolate(old);
@@ -97,7 +93,7 @@ async fn a_cluster_restarts_with_its_data_one_by_one_and_as_a_whole() {
     let words = cluster.converged().await;
     assert_eq!(words.len(), 56);
     cluster.shutdown().await;
-    cluster.start_all().await;
+    let cluster = cluster.started(|builder| builder).await;
     assert_eq!(within(cluster.converged()).await, words);
 }
 

@@ -81,8 +81,8 @@ struct Reporting {
     term: Term,
 }
 
-async fn start(nodes: u64) -> Reporting {
-    let (mut cluster, mut reporters) = (Cluster::of(nodes), BTreeMap::new());
+async fn start(mut cluster: Cluster) -> Reporting {
+    let mut reporters = BTreeMap::new();
     for id in cluster.ids() {
         let inner = cluster.network.transport(id);
         let reporter =
@@ -100,7 +100,7 @@ async fn start(nodes: u64) -> Reporting {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_replace_an_ended_leader_without_a_timeout() {
     for nodes in [3, 5] {
-        let Reporting { cluster, reporters, leader, followers, .. } = start(nodes).await;
+        let Reporting { cluster, reporters, leader, followers, .. } = start(Cluster::of(nodes)).await;
         cluster.network.isolate(leader);
         for follower in &followers {
             reporters[follower].report(leader);
@@ -111,16 +111,16 @@ async fn followers_replace_an_ended_leader_without_a_timeout() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_candidate_makes_the_others_probe_the_leader() {
-    let Reporting { cluster, reporters, leader, followers, .. } = start(3).await;
+    let Reporting { cluster, reporters, leader, followers, .. } = start(Cluster::of(3)).await;
     cluster.network.isolate(leader);
     reporters[&followers[0]].confirms.store(true, Relaxed);
     reporters[&followers[1]].report(leader);
     within(cluster.node(followers[1]).propose("after")).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_false_report_causes_no_election() {
-    let Reporting { cluster, reporters, leader, followers, term } = start(3).await;
+    let Reporting { cluster, reporters, leader, followers, term } = start(Cluster::in_virtual_time(3)).await;
     let mistaken = cluster.node(followers[0]);
     cluster.network.cut_one_way(leader, mistaken.id());
     reporters[&mistaken.id()].report(leader);
@@ -134,7 +134,7 @@ async fn a_false_report_causes_no_election() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_disks_do_not_prevent_the_election() {
-    let Reporting { cluster, reporters, leader, followers, term } = start(3).await;
+    let Reporting { cluster, reporters, leader, followers, term } = start(Cluster::of(3)).await;
     cluster.network.isolate(leader);
     for follower in &followers {
         cluster.stores[follower].set_commit_time(HEARTBEAT * 3 / 4);
@@ -146,7 +146,7 @@ async fn slow_disks_do_not_prevent_the_election() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_restarts_unnoticed_needs_no_timeout() {
-    let Reporting { mut cluster, leader, .. } = start(3).await;
+    let Reporting { mut cluster, leader, .. } = start(Cluster::of(3)).await;
     cluster.network.isolate(leader);
     within(cluster.node(leader).shutdown()).await;
     cluster.network.heal();

@@ -160,20 +160,20 @@ async fn a_store_that_fails_stops_all_groups() {
 }
 
 /// It did not panic, nor was it asked.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_group_that_was_to_be_opened_when_the_store_failed_finds_its_host_closed() {
     let store = MemoryStore::default();
-    let host = Host::builder(NodeId(1)).start(store.clone()).unwrap();
+    let host = Host::builder(NodeId(1)).in_virtual_time(|_| Duration::from_millis(10));
+    let host = host.start(store.clone()).unwrap();
     for group in [GroupId(1), GroupId(2)] {
         within(host.create(group, Membership::of_voters([NodeId(1)]))).await.unwrap();
     }
     let first = open(&host, GroupId(1)).await.unwrap();
     within(first.propose("kept")).await.unwrap();
-    store.set_commit_time(Duration::from_millis(300));
     store.fail("no space left");
     let proposal = tokio::spawn(async move { first.propose("lost").await });
-    // It waits behind that commit.
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    // The request to open the second group arrives halfway through the failing commit.
+    tokio::time::sleep(Duration::from_millis(5)).await;
     let second = open(&host, GroupId(2)).await.map(|_| ());
     assert!(matches!(second, Err(StartError::HostClosed)), "{second:?}");
     assert!(matches!(within(proposal).await.unwrap(), Err(ProposeError::Unknown { .. })));

@@ -7,18 +7,18 @@ use quorate_runtime_tokio::{MemoryNetwork, Node};
 
 use crate::{
     quiescence::start,
-    support::{Cluster, ELECTION, Words, start_alone, until, until_status, within},
+    support::{Cluster, ELECTION, WORK, Words, until, until_status, within},
 };
 
-/// Longer than any timeout of these tests, and short enough to wait for its end.
+/// Longer than the stall timeout, and shorter than the request timeout.
 const STUCK: Duration = Duration::from_secs(4);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_whose_disk_makes_no_progress_hands_over() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::in_virtual_time(3).started(|builder| builder).await;
     let leader = cluster.leader().await;
     within(cluster.node(leader).propose("before")).await.unwrap();
-    cluster.stores[&leader].set_commit_time(STUCK);
+    cluster.set_store_time(leader, STUCK);
     let other = cluster.others(leader)[0];
     // What it sends out is committed by the others, without its disk.
     within(cluster.node(other).propose("meanwhile")).await.unwrap();
@@ -27,39 +27,33 @@ async fn a_leader_whose_disk_makes_no_progress_hands_over() {
     let next = next.await.unwrap().leadership.leader.unwrap();
     within(cluster.node(next).propose("after")).await.unwrap();
     assert!(cluster.node(leader).status().await.unwrap().counts.disk_stalls > 0);
-    cluster.stores[&leader].set_commit_time(Duration::ZERO);
+    cluster.set_store_time(leader, WORK);
     assert_eq!(within(cluster.converged()).await, ["before", "meanwhile", "after"]);
 }
 
 /// The one that could take over doesn't hear of it: leading on would help nobody.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_cannot_hand_over_steps_down() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::in_virtual_time(3).started(|builder| builder).await;
     let leader = cluster.leader().await;
     within(cluster.node(leader).propose("before")).await.unwrap();
-    let others = cluster.others(leader);
-    for other in &others {
-        // They answer and don't write: nobody has what the leader has.
-        cluster.stores[other].set_commit_time(STUCK);
-    }
-    cluster.stores[&leader].set_commit_time(STUCK);
+    // The followers answer heartbeats but persist nothing, so none catches up with the leader.
+    cluster.ids().into_iter().for_each(|id| cluster.set_store_time(id, STUCK));
     let node = cluster.node(leader).clone();
     let _lost_or_not = tokio::spawn(async move { node.propose("stuck").await });
     let stepped_down = cluster.node(leader).until(|now| now.leadership.leader != Some(leader));
     within(stepped_down).await.unwrap();
-    for store in cluster.stores.values() {
-        store.set_commit_time(Duration::ZERO);
-    }
+    cluster.ids().into_iter().for_each(|id| cluster.set_store_time(id, WORK));
     let next = cluster.leader().await;
     within(cluster.node(next).propose("after")).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_is_alone_leads_on_whatever_its_disk_does() {
-    let store = crate::support::alone();
-    let node = start_alone(&store).await;
+    let cluster = Cluster::in_virtual_time(1).started(|builder| builder).await;
+    let node = cluster.node(NodeId(1));
     within(node.propose("before")).await.unwrap();
-    store.set_commit_time(Duration::from_millis(1500));
+    cluster.set_store_time(NodeId(1), STUCK);
     within(node.propose("slow")).await.unwrap();
     assert_eq!(node.leadership().borrow().leader, Some(NodeId(1)));
     assert_eq!(node.status().await.unwrap().counts.disk_stalls, 0);
@@ -81,7 +75,7 @@ pub(crate) async fn all_asleep<S: StateMachine>(nodes: &[Node<S>]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_idle_group_sleeps_and_wakes_for_work() {
     let (_network, nodes) = sleepers().await;
     within(nodes[0].propose("work")).await.unwrap();
@@ -103,7 +97,7 @@ async fn an_idle_group_sleeps_and_wakes_for_work() {
     assert_eq!(nodes[0].leadership().borrow().term, term, "the leader stays");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_is_gone_is_replaced_though_all_sleep() {
     let (_network, mut nodes) = sleepers().await;
     within(nodes[0].propose("work")).await.unwrap();

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{Index, RoleKind};
+use quorate_core::{Index, NodeId, RoleKind};
 use quorate_runtime_tokio::{
     Builder, Consistency, MemoryStore, Node, ProposeError, ReadError, SnapshotError, SnapshotPolicy,
 };
@@ -16,7 +16,10 @@ use tokio::{
     time::sleep,
 };
 
-use crate::support::{Cluster, LONG, Place, Words, alone, start_alone, start_alone_with, until, within};
+use crate::support::{
+    Cluster, LONG, Place, Words, alone, start_alone, start_alone_with, until, until_status, virtual_host,
+    within,
+};
 
 /// Proposes all at once, and says how many were done, and how many refused as overloaded.
 async fn storm(node: &Node<Words>, words: impl IntoIterator<Item = String>) -> (usize, usize) {
@@ -126,9 +129,11 @@ async fn proposals_that_wait_for_the_state_machine_count() {
 }
 
 /// They have their answers, and do something else than to look.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn proposers_that_nobody_polls_are_in_nobodys_way() {
-    let node = limited(&alone(), |node| node.request_timeout(Duration::from_secs(4))).await;
+    let patience = Duration::from_secs(4);
+    let node =
+        limited(&alone(), |node| node.virtual_host(virtual_host(NodeId(1))).request_timeout(patience)).await;
     let mut idle: Vec<_> = (0..300).map(|n| Box::pin(node.propose(format!("{n}")))).collect();
     let mut context = Context::from_waker(Waker::noop());
     for proposing in &mut idle {
@@ -171,13 +176,13 @@ async fn a_slow_state_machine_pushes_back() {
     assert!(node.status().await.unwrap().counts.loads > 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn what_comes_while_the_store_is_at_work_is_one_batch() {
-    let store = alone();
-    let node = start_alone(&store).await;
+    let cluster = Cluster::in_virtual_time(1).started(|builder| builder).await;
+    let node = cluster.node(NodeId(1));
     node.propose("first").await.unwrap();
     let before = node.status().await.unwrap().counts.batches;
-    store.set_commit_time(Duration::from_millis(200));
+    cluster.set_store_time(NodeId(1), Duration::from_millis(200));
     let mut proposers = JoinSet::new();
     for n in 0..20 {
         let proposer = node.clone();
@@ -186,20 +191,18 @@ async fn what_comes_while_the_store_is_at_work_is_one_batch() {
     }
     assert!(within(proposers.join_all()).await.iter().all(Result::is_ok));
     let batches = node.status().await.unwrap().counts.batches - before;
-    // One alone, and the others; or a few more where these 40 ms take longer than a commit.
-    assert!(batches <= 5, "{batches} for 20 proposals");
+    // The first proposal is written alone, and the others wait for that write.
+    assert!(batches <= 2, "{batches} for 20 proposals");
 }
 
 /// None of them can be committed before it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn what_comes_while_a_batch_is_being_committed_is_the_next() {
-    // It is to wait for its quorum, and to lead on.
-    let mut cluster =
-        Cluster::start_with(3, |builder| builder.election_timeout(Duration::from_secs(5))).await;
+    let mut cluster = patient_cluster().await;
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
     // Disks take longer than the way to the others: it pays to wait.
-    cluster.stores.values().for_each(|store| store.set_commit_time(Duration::from_millis(50)));
+    cluster.ids().into_iter().for_each(|id| cluster.set_store_time(id, Duration::from_millis(50)));
     for _ in 0..12 {
         within(node.propose("before")).await.unwrap();
     }
@@ -211,25 +214,22 @@ async fn what_comes_while_a_batch_is_being_committed_is_the_next() {
         proposers.spawn(async move { proposer.propose(format!("{n}")).await });
         sleep(Duration::from_millis(15)).await;
     }
-    let batches = async || node.status().await.unwrap().counts.batches - before;
-    let meanwhile = batches().await;
+    let meanwhile = node.status().await.unwrap().counts.batches - before;
     // Many are worth a batch of their own, without waiting.
     for n in 0..150 {
         let proposer = node.clone();
         proposers.spawn(async move { proposer.propose(format!("one of many, {n}")).await });
     }
-    within(async { while batches().await == meanwhile {} }).await;
+    until_status(node, |status| status.counts.batches > before + meanwhile).await;
     cluster.network.heal();
     assert!(within(proposers.join_all()).await.iter().all(Result::is_ok));
     assert!(meanwhile <= 2, "{meanwhile} batches left, though the first was not committed");
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn reads_that_come_while_a_quorum_is_asked_share_the_next_question() {
-    // It is to wait for its quorum, and to lead on.
-    let mut cluster =
-        Cluster::start_with(3, |builder| builder.election_timeout(Duration::from_secs(5))).await;
+    let mut cluster = patient_cluster().await;
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
     within(node.propose("a")).await.unwrap();
@@ -345,6 +345,11 @@ async fn a_slow_state_machine_loses_no_leadership() {
     assert_eq!((done, refused), (100, 0));
     assert_eq!(*cluster.node(leader).leadership().borrow(), before);
     assert_eq!(cluster.converged().await.len(), 100);
+}
+
+/// Three nodes in virtual time, whose leader outlasts a short partition.
+async fn patient_cluster() -> Cluster {
+    Cluster::in_virtual_time(3).started(|builder| builder.election_timeout(Duration::from_secs(5))).await
 }
 
 async fn limited(store: &MemoryStore, limit: impl FnOnce(Builder<Words>) -> Builder<Words>) -> Node<Words> {

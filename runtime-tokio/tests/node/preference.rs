@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 use crate::support::{Cluster, ELECTION, until, within};
 
 async fn start(preferences: [u8; 3]) -> Cluster {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::in_virtual_time(3);
     for (id, preference) in cluster.ids().into_iter().zip(preferences) {
         cluster.start_node(id, |builder| builder.leader_preference(preference)).await;
     }
@@ -17,7 +17,7 @@ async fn until_leads(cluster: &Cluster, id: NodeId) {
     until(|| (cluster.node(id).leadership().borrow().leader == Some(id)).then_some(())).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_preferred_node_takes_over_and_waits_longer_the_next_time() {
     let began = Instant::now();
     let cluster = start([0, 0, 1]).await;
@@ -31,7 +31,7 @@ async fn the_preferred_node_takes_over_and_waits_longer_the_next_time() {
     assert!(began.elapsed() >= ELECTION * 20);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_equal_preference_moves_nothing() {
     let cluster = start([7, 7, 7]).await;
     let leader = cluster.leader().await;
@@ -39,11 +39,11 @@ async fn an_equal_preference_moves_nothing() {
     assert_eq!(cluster.leader().await, leader);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_cannot_keep_up_does_not_take_over() {
     let cluster = start([0, 0, 1]).await;
     let leader = cluster.node(cluster.leader().await);
-    cluster.stores[&NodeId(3)].set_commit_time(ELECTION * 2);
+    cluster.set_store_time(NodeId(3), ELECTION * 2);
     let (began, term) = (Instant::now(), leader.leadership().borrow().term);
     while began.elapsed() < ELECTION * 26 {
         // A transfer would refuse this, even if it then failed.

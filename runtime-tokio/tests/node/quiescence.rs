@@ -21,7 +21,7 @@ use crate::{
     groups::{Hosts, IDS},
     health::all_asleep,
     pause::Test,
-    support::{ELECTION, LONG, Place, Words, until, within},
+    support::{ELECTION, LONG, Place, Words, until, virtual_host, within},
 };
 
 // ---- a group that ends while its process lives: no transport notices ----
@@ -169,14 +169,16 @@ async fn a_leader_that_was_lost_and_is_back_at_once_is_asked_whether_it_leads() 
     drop(node);
 }
 
+/// Starts one of three nodes that may quiesce, in virtual time.
 pub(crate) async fn start(id: NodeId, transport: Arc<dyn Transport>) -> Node<Words> {
-    let builder = Node::builder(id).store(MemoryStore::new(Membership::of_voters(IDS))).transport(transport);
+    let builder = Node::builder(id).virtual_host(virtual_host(id)).transport(transport);
+    let builder = builder.store(MemoryStore::new(Membership::of_voters(IDS)));
     let builder = builder.election_timeout(ELECTION).quiesce_after(ELECTION).request_timeout(LONG / 2);
     builder.start(Words::default()).await.unwrap()
 }
 
 /// No transport loses who has never been there.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn who_is_not_there_keeps_nobody_awake() {
     let network = MemoryNetwork::new();
     let mut nodes = Vec::new();
@@ -238,7 +240,7 @@ impl Inbound for Ears {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn who_is_heard_is_in_touch_whatever_the_transport_says() {
     let network = MemoryNetwork::new();
     let mut nodes = Vec::new();

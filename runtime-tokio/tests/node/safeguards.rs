@@ -14,7 +14,7 @@ use quorate_runtime_tokio::{
 };
 use tokio::time::sleep;
 
-use crate::support::{Encoded, GROUP, alone, warnings, within};
+use crate::support::{Encoded, GROUP, alone, virtual_host, warnings, within};
 
 /// Counts commands. It has `freeze`, but neither `restore` nor `state_hash`.
 #[derive(Default)]
@@ -79,8 +79,7 @@ impl StateMachine for Custom {
 
 /// Runs everything on the test's thread, so that a sleep ends only when the node has nothing left to do.
 fn builder<S: StateMachine>(store: &MemoryStore) -> (Host, Builder<S>) {
-    let host = Host::builder(NodeId(1)).in_virtual_time(|_| Duration::from_millis(1));
-    let host = host.start(store.clone()).unwrap();
+    let host = virtual_host(NodeId(1)).start(store.clone()).unwrap();
     let policy = SnapshotPolicy { keep_entries: 0, keep_bytes: 0, ..SnapshotPolicy::manual() };
     let builder = host.group(GROUP).snapshots(policy);
     (host, builder)

@@ -18,7 +18,7 @@ use quorate_runtime_tokio::{
 
 use crate::{
     freeze::{frozen, publish},
-    support::{ELECTION, LONG, Words, alone, within},
+    support::{ELECTION, LONG, Words, alone, virtual_host, within},
 };
 
 type Replica = Node<Sessions<Words>>;
@@ -65,7 +65,8 @@ impl Transport for Unreliable {
 }
 
 async fn start(store: MemoryStore, id: NodeId, transport: Option<Arc<dyn Transport>>) -> Replica {
-    let mut builder = Node::builder(id).election_timeout(ELECTION).request_timeout(LONG / 8);
+    let builder = Node::builder(id).virtual_host(virtual_host(id));
+    let mut builder = builder.election_timeout(ELECTION).request_timeout(LONG / 8);
     if let Some(transport) = transport {
         builder = builder.transport(transport);
     }
@@ -78,7 +79,7 @@ async fn texts(node: &Replica) -> Vec<String> {
 }
 
 /// X1. Clients on each of three nodes; answers are lost, requests repeated, and the leader cut off in the midst of it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn every_command_is_applied_once_though_answers_are_lost() {
     const CALLERS: u64 = 4;
     const EACH: u64 = 12;
@@ -126,7 +127,7 @@ async fn every_command_is_applied_once_though_answers_are_lost() {
 }
 
 /// The table is in the snapshot: a node that starts from one knows what was applied before it.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_retry_is_known_after_a_restart_from_a_snapshot() {
     let store = alone();
     let node = start(store.clone(), NodeId(1), None).await;
@@ -151,7 +152,7 @@ async fn a_retry_is_known_after_a_restart_from_a_snapshot() {
 }
 
 /// Replies are those of the machine within, typed; one that can't be read says that the command was applied.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_reply_that_cannot_be_read_says_that_it_happened() {
     let node = start(alone(), NodeId(1), None).await;
     let client: Client<Words> = Client::new(node.clone());

@@ -636,28 +636,18 @@ async fn between_a_leaders_snapshot_and_its_state_none_is_taken() {
 /// Returns the virtual seconds that a snapshot of 1 MB takes at a configured 64 KiB/s, beside a client of the
 /// leader. Store operations take 1 ms before the transfer, and `store_ms` during it.
 async fn transfer_seconds(max_speedup: u32, store_ms: u64) -> u64 {
-    let (mut cluster, delay) = (Cluster::of(3), Arc::new(AtomicU64::new(1)));
     let rate = NonZeroU64::new(64 << 10);
-    for id in cluster.ids() {
-        let delay = delay.clone();
-        let host = Host::builder(id).in_virtual_time(move |_| Duration::from_millis(delay.load(SeqCst)));
-        let host = host.transport(cluster.network.transport(id));
-        let limits = SnapshotLimits { send_rate: rate, receive_rate: rate, ..small_chunks() };
+    let limits = SnapshotLimits { send_rate: rate, receive_rate: rate, ..small_chunks() };
+    let configure = |builder: Builder<Words>| {
         let policy = SnapshotPolicy { entries: 1_000, ..often() };
-        let configure = |builder: Builder<Words>| {
-            builder
-                .virtual_host(host)
-                .snapshots(policy)
-                .snapshot_limits(limits)
-                .max_snapshot_speedup(max_speedup)
-        };
-        cluster.start_node(id, configure).await;
-    }
+        builder.snapshots(policy).snapshot_limits(limits.clone()).max_snapshot_speedup(max_speedup)
+    };
+    let mut cluster = Cluster::in_virtual_time(3).started(configure).await;
     let left = cluster.others(cluster.leader().await)[0];
     let leader = leave_behind(&cluster, left, 0..1_000).await;
     cluster.network.heal();
     until(|| cluster.node(left).snapshot_progress().pop()).await;
-    delay.store(store_ms, SeqCst);
+    cluster.ids().into_iter().for_each(|id| cluster.set_store_time(id, Duration::from_millis(store_ms)));
     let began = tokio::time::Instant::now();
     while cluster.node(left).snapshot_counts().received == 0 {
         within(cluster.node(leader).propose("meanwhile")).await.unwrap();

@@ -86,15 +86,16 @@ async fn a_group_whose_start_is_given_up_can_be_started_again_and_holds_nothing(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_is_being_opened_does_not_hold_up_a_shutdown() {
     let (held, group) = (Arc::new(()), GroupId(1));
-    let slow = Faulty::slow(MemoryStore::default(), 10 * OPENS_IN, &held);
+    let slow = Faulty::slow(MemoryStore::default(), OPENS_IN, &held);
     let host = Host::builder(ONE).start(slow).unwrap();
     within(host.create(group, Membership::of_voters([ONE]))).await.unwrap();
-    let opening = host.clone();
-    let start = tokio::spawn(async move { opening.group(group).start(Words::default()).await.map(|_| ()) });
-    sleep(Duration::from_millis(100)).await;
-    within(host.shutdown()).await;
-    assert_eq!(Arc::strong_count(&held), 1);
-    let late = within(start).await.unwrap();
+    let start = async { host.group(group).start(Words::default()).await.map(|_| ()) };
+    let shutdown = async {
+        host.shutdown().await;
+        assert_eq!(Arc::strong_count(&held), 1);
+    };
+    // The first poll of `start` queues its request to the store, before the shutdown begins.
+    let (late, ()) = within(async { tokio::join!(biased; start, shutdown) }).await;
     assert!(matches!(late, Err(StartError::HostClosed)), "{late:?}");
     let later = within(host.group::<Words>(group).start(Words::default())).await.map(|_| ());
     assert!(matches!(later, Err(StartError::HostClosed)), "{later:?}");

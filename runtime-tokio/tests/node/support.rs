@@ -1,12 +1,19 @@
 //! A state machine that can be watched and made to misbehave, and clusters of it.
 
-use std::{collections::BTreeMap, sync::Arc, thread, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    thread,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use quorate_core::{
     Entry, Frozen, GroupId, Membership, NodeId, RoleKind, Sink, Source, StateError, StateMachine,
 };
-use quorate_runtime_tokio::{Builder, MemoryNetwork, MemoryStore, Node, NodeStatus, Transport};
+use quorate_runtime_tokio::{
+    Builder, Host, HostBuilder, MemoryNetwork, MemoryStore, Node, NodeStatus, Transport, WorkKind,
+};
 use tokio::time::{sleep, timeout};
 use tracing::{Dispatch, Level, subscriber::NoSubscriber};
 
@@ -15,6 +22,9 @@ pub(crate) const LONG: Duration = Duration::from_secs(60);
 
 /// Short enough to wait for, long enough for a busy machine.
 pub(crate) const ELECTION: Duration = Duration::from_millis(400);
+
+/// The duration of a piece of blocking work in virtual time.
+pub(crate) const WORK: Duration = Duration::from_millis(1);
 
 /// Keeps every command. Some it takes differently: see [`Words::apply`].
 #[derive(Default)]
@@ -131,11 +141,18 @@ pub(crate) async fn start_alone_with(
     change(Node::builder(NodeId(1))).store(store.clone()).start(Words::default()).await.unwrap()
 }
 
+/// A host without threads, for a test with a paused clock. A sleep then ends only when all nodes are idle.
+pub(crate) fn virtual_host(id: NodeId) -> HostBuilder {
+    Host::builder(id).in_virtual_time(|_| WORK)
+}
+
 /// Some nodes, each with a store that outlives it.
 pub(crate) struct Cluster {
     pub(crate) network: MemoryNetwork,
     pub(crate) stores: BTreeMap<NodeId, MemoryStore>,
     pub(crate) nodes: BTreeMap<NodeId, Node<Words>>,
+    /// The duration of a store operation on each node that runs in virtual time.
+    store_times: BTreeMap<NodeId, Arc<Mutex<Duration>>>,
 }
 
 impl Cluster {
@@ -147,7 +164,19 @@ impl Cluster {
             network: MemoryNetwork::new(),
             stores: ids.clone().map(store).collect(),
             nodes: BTreeMap::new(),
+            store_times: BTreeMap::new(),
         }
+    }
+
+    /// Like [`Cluster::of`], for a test with a paused clock.
+    pub(crate) fn in_virtual_time(count: u64) -> Self {
+        let store_times = (1..=count).map(|id| (NodeId(id), Arc::new(Mutex::new(WORK)))).collect();
+        Self { store_times, ..Self::of(count) }
+    }
+
+    /// Sets the duration of a node's later store operations in virtual time.
+    pub(crate) fn set_store_time(&self, id: NodeId, time: Duration) {
+        *self.store_times[&id].lock().unwrap() = time;
     }
 
     /// A cluster of these many, all started.
@@ -157,17 +186,15 @@ impl Cluster {
 
     /// The same, with other settings on every node.
     pub(crate) async fn start_with(count: u64, change: impl Fn(Builder<Words>) -> Builder<Words>) -> Self {
-        let mut cluster = Self::of(count);
-        for id in cluster.ids() {
-            cluster.start_node(id, &change).await;
-        }
-        cluster
+        Self::of(count).started(change).await
     }
 
-    pub(crate) async fn start_all(&mut self) {
+    /// Starts all nodes.
+    pub(crate) async fn started(mut self, change: impl Fn(Builder<Words>) -> Builder<Words>) -> Self {
         for id in self.ids() {
-            self.start_node(id, |builder| builder).await;
+            self.start_node(id, &change).await;
         }
+        self
     }
 
     pub(crate) async fn start_node(
@@ -184,8 +211,14 @@ impl Cluster {
         transport: Arc<dyn Transport>,
         change: impl FnOnce(Builder<Words>) -> Builder<Words>,
     ) {
-        let builder =
-            Node::builder(id).election_timeout(ELECTION).request_timeout(LONG / 2).transport(transport);
+        let mut builder = Node::builder(id);
+        if let Some(store_time) = self.store_times.get(&id).cloned() {
+            let duration = move |kind: WorkKind| {
+                if kind == WorkKind::Store { *store_time.lock().unwrap() } else { WORK }
+            };
+            builder = builder.virtual_host(Host::builder(id).in_virtual_time(duration));
+        }
+        let builder = builder.election_timeout(ELECTION).request_timeout(LONG / 2).transport(transport);
         let node = change(builder).store(self.stores[&id].clone()).start(Words::default()).await.unwrap();
         self.nodes.insert(id, node);
     }

@@ -125,19 +125,21 @@ async fn a_name_is_looked_up_each_time_and_all_its_addresses_are_tried() {
     let places = free_addresses(4);
     let means = Arc::new(Mutex::new(Vec::new()));
     let asked = Arc::new(AtomicUsize::new(0));
+    let gate = Arc::new(tokio::sync::Semaphore::new(0));
     let mut options = cluster.options(1);
     options.peers = vec![(NodeId(2), "node-2.example:4000".parse().unwrap())];
     options.limits.dial_timeout = Duration::from_millis(400);
     options.resolver = {
-        let (means, asked) = (means.clone(), asked.clone());
+        let (means, asked, gate) = (means.clone(), asked.clone(), gate.clone());
         Resolver::new(move |host, port| {
             assert_eq!((host.as_str(), port), ("node-2.example", 4000));
             asked.fetch_add(1, Relaxed);
             let means: Vec<SocketAddr> = means.lock().unwrap().clone();
+            let gate = gate.clone();
             async move {
-                // The first times, it is slower than anybody waits.
+                // The first lookup hangs until the gate is closed.
                 if means.is_empty() {
-                    tokio::time::sleep(Duration::from_millis(1500)).await;
+                    gate.acquire().await.unwrap_err();
                     return Err(std::io::Error::other("the name server has no time"));
                 }
                 Ok(means)
@@ -147,6 +149,7 @@ async fn a_name_is_looked_up_each_time_and_all_its_addresses_are_tried() {
     let a = Node::start(&options);
     warned(&["peer=2", "from=node-2.example:4000", "host name lookup timed out"]).await;
     assert_eq!(asked.load(Relaxed), 1, "there is one question at a time");
+    gate.close();
     warned(&["peer=2", "from=node-2.example:4000", "the name server has no time"]).await;
 
     // Nobody is at the first, one can't be reached, the peer is at the last.

@@ -75,18 +75,21 @@ async fn what_is_written_arrives_whole_both_ways_and_ends() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_that_nobody_reads_hold_up_their_writers_and_nobody_else() {
     let (a, b) = pair(|limits| limits.bulk_streams = 3).await;
-    let mut stuck = Vec::new();
-    // As many as there may be, from both sides, both ways full.
+    let mut filling = Vec::new();
+    // Each side opens as many streams as it may, and all are filled in both directions at once.
     for (from, to) in [(&a, &b), (&b, &a)] {
         for _ in 0..3 {
             let (mut here, mut there) = open(from, to).await;
-            let most = WINDOW as usize;
-            let (out, back) = (fill(&mut here).await, fill(&mut there).await);
-            assert!(out > 0 && out <= most, "{out} bytes are taken before anybody reads");
-            assert!(back > 0 && back <= most, "{back} bytes are taken before anybody reads");
-            stuck.push((here, there, out));
+            filling.push(async move {
+                let most = WINDOW as usize;
+                let (out, back) = tokio::join!(fill(&mut here), fill(&mut there));
+                assert!(out > 0 && out <= most, "{out} bytes are taken before anybody reads");
+                assert!(back > 0 && back <= most, "{back} bytes are taken before anybody reads");
+                (here, there, out)
+            });
         }
     }
+    let mut stuck = futures_util::future::join_all(filling).await;
     assert_eq!((a.peer(b.id).bulk.open, b.peer(a.id).bulk.open), (6, 6));
     for (from, to) in [(&a, &b), (&b, &a)] {
         let before = to.inbox.all().len();

@@ -8,7 +8,7 @@ use std::{
 
 use quorate_core::NodeId;
 use quorate_runtime_tokio::Transport as _;
-use quorate_transport_quic::{Credentials, Options, PeerPort, Secret};
+use quorate_transport_quic::{Credentials, Limits, Options, PeerPort, Secret};
 use tokio::runtime::Runtime;
 
 use crate::common::{
@@ -327,8 +327,8 @@ async fn a_port_on_which_nobody_is_known_to_listen_says_nothing_of_who_dials_fro
 async fn a_quiet_connection_is_kept() {
     let (a, b) = pair(|limits| limits.keep_alive = Duration::from_millis(80)).await;
     let connections = (a.peer(b.id).connections, b.peer(a.id).connections);
-    // Longer than any silence that is borne.
-    tokio::time::sleep(Cluster::of(1).options(1).limits.idle_timeout * 2).await;
+    // Without keep-alives, the idle timeout would close the connection meanwhile.
+    tokio::time::sleep(Limits::default().idle_timeout * 3 / 2).await;
     assert_eq!((a.peer(b.id).connections, b.peer(a.id).connections), connections);
     assert_eq!(a.peer(b.id).found_ended + b.peer(a.id).found_ended, 0);
 }

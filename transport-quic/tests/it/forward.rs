@@ -175,7 +175,7 @@ async fn requests_beyond_those_that_may_wait_for_their_turn_are_refused_as_busy(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_whose_turn_does_not_come_is_refused_as_busy() {
-    let (a, b) = pair(|limits| limits.forwards = 1).await;
+    let (a, b) = pair(|limits| (limits.forwards, limits.forward_timeout) = (1, Duration::from_secs(2))).await;
     let held = tokio::spawn(a.transport.forward(SILENT, b.id, "x".into()));
     eventually("the first request arrives", || *b.inbox.requests.borrow() == 1).await;
     let result = within("it ends", a.transport.forward(GROUP, b.id, "ab".into())).await;
