@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_what_is_under_way() {
+    fn tracks_outstanding_items_and_bytes() {
         let mut backlog = Backlog::new();
         for key in 1..=4_u64 {
             backlog.push(key, 10 * key as usize);

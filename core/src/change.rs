@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn one_voter_in_one_step_more_of_them_by_joint_consensus() {
+    fn uses_joint_consensus_only_for_multiple_voter_changes() {
         let three = of(&[1, 2, 3], &[]);
         let four = change(&three, &[ChangeOp::AddVoter(NodeId(4))]).unwrap();
         assert_eq!((four.voters(), four.is_joint()), (&ids(&[1, 2, 3, 4])[..], false));
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_can_be_asked_for() {
+    fn explicit_transition_stays_joint_until_left() {
         let three = of(&[1, 2, 3], &[]);
         let ops = vec![ChangeOp::Remove(NodeId(3))];
         let held =
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_makes_no_sense() {
+    fn rejects_invalid_changes() {
         let some = of(&[1, 2], &[3]);
         for (op, error) in [
             (ChangeOp::AddVoter(NodeId(3)), ChangeError::AlreadyMember(NodeId(3))),

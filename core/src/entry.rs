@@ -562,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_kept_as_the_block_that_they_came_in() {
+    fn run_reuses_the_block_of_its_batch() {
         let batch = Batch::from(&[b"ab"][..]);
         let block = Bytes::from(batch.clone());
         assert_eq!(Batch::try_from(block.clone()), Ok(batch.clone()));
@@ -574,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn takes_what_fits_and_at_least_one() {
+    fn within_respects_the_byte_limit_but_keeps_one_entry() {
         let whole = run(6);
         assert_eq!(whole.within(0).count(), 1);
         assert_eq!(whole.within(5 + 6).count(), 2);
@@ -583,7 +583,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_not_a_block() {
+    fn rejects_malformed_blocks() {
         let parse = |block: &[u8]| Run::parse(Term(1), Index(1), Bytes::copy_from_slice(block)).unwrap_err();
         assert_eq!(parse(&[]), BlockError::Empty);
         assert_eq!(parse(&[1, 0, 0]), BlockError::Truncated { at: 0 });

@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_durable_is_bound_to_writes() {
+    fn durable_index_follows_writes_across_truncation() {
         let mut log = log(usize::MAX);
         let required_write = |log: &Log, index| log.required_write(Index(index)).map(|seq| seq.0);
         assert_eq!(
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_keeps_what_is_not_durable_and_what_there_is_room_for() {
+    fn cache_evicts_only_durable_entries_over_its_limit() {
         let mut log = log(6 * ENTRY);
         assert_eq!(log.cached_bytes(), 9 * ENTRY);
         log.persisted(WriteSeq(1));
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_as_much_as_fits_but_an_entry_at_least() {
+    fn reads_respect_the_byte_limit_but_return_one_entry() {
         let log = log(usize::MAX);
         for (first, last, entries, expected) in [
             (11, 19, 9, vec![(11, 13), (14, 16), (17, 19)]),
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn of_what_is_compacted_nothing_is_left() {
+    fn compaction_drops_terms_and_cached_runs() {
         for (base, term, terms, cached) in [
             (11, 2, vec![(12, 2), (14, 3)], 9),
             (13, 2, vec![(14, 3)], 6),

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_only_applies_is_in_memory_and_takes_no_snapshots() {
+    fn default_methods_describe_a_volatile_machine_without_snapshots() {
         let mut sum = Sum(0);
         let id = LogId::new(Term(1), Index(7));
         let command = Entry { id, kind: EntryKind::Command, payload: Bytes::new() };
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_is_written_to_and_read_from_memory() {
+    fn snapshot_bytes_round_trip_through_memory() {
         let mut state = Vec::new();
         for part in ["ab", "", "cde"] {
             state.put(part.as_bytes()).unwrap();

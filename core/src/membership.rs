@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn round_trips_sorted_and_without_doubles() {
+    fn round_trips_sorted_and_deduplicated() {
         let membership = Membership::try_from(parts(&[3, 1, 3], &[2, 1], &[2, 9])).unwrap();
         assert_eq!(membership.voters(), &[NodeId(1), NodeId(3)]);
         assert!(membership.is_joint() && membership.is_voter(NodeId(2)) && !membership.is_voter(NodeId(9)));
@@ -315,14 +315,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_id_is_no_voter() {
+    fn of_voters_skips_reserved_ids() {
         let of = |ids: &[u64]| Membership::of_voters(ids.iter().copied().map(NodeId));
         assert_eq!(of(&[0, 2, u64::MAX]).voters(), [NodeId(2)]);
         assert_eq!(of(&[u64::MAX]).voters(), [NodeId(1)]);
     }
 
     #[test]
-    fn refuses_what_breaks_a_rule() {
+    fn rejects_invalid_memberships() {
         let refused = |p: MembershipParts| Membership::try_from(p).unwrap_err();
         assert_eq!(refused(parts(&[], &[1], &[])), MembershipError::NoVoters);
         assert_eq!(refused(parts(&[0], &[], &[])), MembershipError::ZeroId);

@@ -86,7 +86,7 @@ mod tests {
     use crate::NodeId;
 
     #[test]
-    fn of_what_a_log_no_longer_holds_the_last_is_kept() {
+    fn compaction_keeps_the_membership_at_the_base() {
         let voters = |ids: &[u64]| Membership::of_voters(ids.iter().copied().map(NodeId));
         let above = [(Index(3), voters(&[1, 2])), (Index(5), voters(&[1])), (Index(8), voters(&[1, 3]))];
         let all = Memberships::new(Index(0), voters(&[1, 2, 3]), above.to_vec());

@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn of_answers_of_a_kind_the_one_that_says_most_waits_for_the_disk() {
+    fn parked_replies_coalesce_to_the_most_advanced() {
         let reply = |round, asleep| Body::HeartbeatReply { round, asleep };
         assert_eq!(sent([reply(5, false), reply(4, true)]), [reply(5, false)], "a late duplicate's");
         assert_eq!(sent([reply(5, false), reply(6, false)]), [reply(6, false)]);
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn what_speaks_of_entries_waits_for_them() {
+    fn messages_wait_until_the_entries_they_cover_are_durable() {
         let (mut outbox, mut log) = writing();
         outbox.persisted(WriteSeq(1), Term(2), &log);
         log.append(Run::noop(Term(2), Index(10)), WriteSeq(2));
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn as_much_is_acknowledged_as_is_durable_and_once() {
+    fn acknowledges_each_durable_prefix_once() {
         let (mut outbox, mut log) = writing();
         assert!(matches!(outbox.poll(), Some(Action::Write(_))));
         outbox.persisted(WriteSeq(1), Term(2), &log);
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_the_disk_is_bounded() {
+    fn parked_messages_are_bounded() {
         let (mut outbox, log) = writing();
         for to in 2..1000 {
             outbox.send(NodeId(to), Message { term: Term(2), body: Body::TimeoutNow }, &log);
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receipt_is_taken_once_in_order_and_from_this_life_alone() {
+    fn rejects_duplicate_out_of_order_and_foreign_receipts() {
         let (mut outbox, log) = writing();
         for _ in 0..2 {
             outbox.write_hard_state(HardState { term: Term(3), vote: None });
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_written_or_said_once_the_store_has_failed() {
+    fn emits_no_writes_or_messages_after_a_storage_failure() {
         let (mut outbox, log) = writing();
         assert!(!outbox.shrink(), "a write is under way");
         outbox.send(NodeId(2), Message { term: Term(2), body: Body::TimeoutNow }, &log);

@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_is_full_when_it_has_as_much_as_it_may() {
+    fn inflight_window_is_limited_by_bytes_and_messages() {
         let window = Window { messages: 3, bytes: 100 };
         let mut peer = replicating();
         for (end, bytes, room) in [(11, 99, true), (12, 1, false)] {
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_under_way_seems_lost_by_a_later_round_and_a_while() {
+    fn inflight_append_is_presumed_lost_after_a_later_round_and_a_delay() {
         let mut peer = replicating();
         let later = |us| NOW.plus(us);
         assert!(!peer.seems_lost(9, later(50), 50), "nothing is under way");
@@ -302,7 +302,7 @@ mod tests {
 
     /// The log has entries 11 to 20, of terms 2 and 3, after a compacted prefix.
     #[test]
-    fn goes_back_to_where_the_logs_may_agree_and_no_further_than_the_log_does() {
+    fn conflict_hint_rewinds_next_index_to_the_last_possible_match() {
         let base = LogId::new(Term(2), Index(10));
         let terms = vec![
             TermStart { first: Index(11), term: Term(2) },

@@ -340,7 +340,7 @@ mod tests {
     use crate::{Config, Incarnation, Input, Membership, Recovered};
 
     #[test]
-    fn who_is_lost_is_remembered_once_and_only_members_are() {
+    fn tracks_each_unreachable_member_once() {
         let voters = Membership::of_voters([1, 2, 3].map(NodeId));
         let config = Config::new(NodeId(1));
         let mut raft = Raft::new(config, Recovered::fresh(Incarnation(1), voters), Instant(0)).unwrap();

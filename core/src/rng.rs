@@ -38,14 +38,14 @@ mod tests {
     use alloc::vec::Vec;
 
     #[test]
-    fn the_sequence_is_kept() {
+    fn sequence_is_stable() {
         let mut rng = Rng::new([1, 2, 3, 4]);
         let first: Vec<u64> = (0..4).map(|_| rng.below(1000)).collect();
         assert_eq!(first, [677, 512, 511, 225]);
     }
 
     #[test]
-    fn stays_below_and_reaches_everything() {
+    fn below_is_in_range_and_roughly_uniform() {
         let mut rng = Rng::new([7, 0, 0, 0]);
         let mut seen = [0_u32; 10];
         for _ in 0..10_000 {

@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_busy_cluster_is_full_of_is_read_by_hand() {
+    fn fast_path_decodes_the_frequent_messages() {
         for n in [1, 127, 128, 1 << 40] {
             let (term, index) = (Term(n), Index(n));
             let run = Run::commands(term, index.next(), &[b"x"]).unwrap();
@@ -532,7 +532,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn what_is_written_by_hand_is_what_prost_writes(term in number(), body in body()) {
+        fn fast_path_encoding_matches_prost(term in number(), body in body()) {
             let message = Message { term: Term(term), body };
             let frame = encode(&message);
             prop_assert_eq!(&frame.head()[PREFIX..], &header_of(&message).encode_to_vec()[..]);
@@ -543,7 +543,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_read_by_hand_is_what_prost_reads(
+        fn fast_path_decoding_matches_prost(
             term in number(),
             body in body(),
             changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),

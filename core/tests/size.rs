@@ -95,7 +95,7 @@ fn rest(nodes: &mut [Raft]) {
 }
 
 #[test]
-fn a_group_of_three_at_rest_takes_less_than_four_kibibytes() {
+fn idle_group_of_three_uses_less_than_4_kib() {
     for worked in [false, true] {
         let mut nodes = elect();
         if worked {

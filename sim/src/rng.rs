@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_has_no_doubles() {
+    fn sample_has_no_duplicates() {
         let mut rng = Rng::new(3, Purpose::Faults);
         let mut sample = rng.sample(7, 4);
         sample.sort_unstable();

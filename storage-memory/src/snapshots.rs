@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_was_cut_short_while_the_store_failed_is_in_nobodys_way() {
+    fn writer_dropped_during_a_store_failure_does_not_block_the_next() {
         let group = GroupId(0);
         let membership = Membership::of_voters([NodeId(1)]);
         let store = MemoryStore::new(membership.clone());

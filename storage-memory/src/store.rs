@@ -592,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn loads_what_is_asked_for_and_no_more_than_fits_but_one_entry() {
+    fn loads_respect_range_and_byte_limit_but_return_one_entry() {
         let group = group(&[(1, 1, 4), (1, 5, 4), (2, 9, 4)]);
         assert_eq!(load(&group, 1, 12, 1000), [(1, 4), (5, 8), (9, 12)]);
         assert_eq!(load(&group, 3, 9, 1000), [(3, 4), (5, 8), (9, 9)]);

@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_and_shows_as_its_slice() {
+    fn hash_and_debug_match_the_slice() {
         for items in [vec![], vec![7], vec![7, 8]] {
             let hash = |items: &dyn Fn(&mut Fnv)| {
                 let mut state = Fnv(0);

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_one_takes_a_pointer_and_no_more() {
+    fn empty_queue_is_pointer_sized_and_shrinks_to_no_allocation() {
         let mut queue = Queue::new();
         assert_eq!((queue.pop_front(), queue.pop_back(), queue.front()), (None::<u8>, None, None));
         assert!(queue.0.is_none() && size_of_val(&queue) == size_of::<usize>());

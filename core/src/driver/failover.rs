@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_or_a_sign_of_life_ends_the_turns() {
+    fn hearing_from_a_leader_cancels_failover() {
         let mut follower = Follower::reported(2);
         follower.receive(NodeId(3), 6, HEARTBEAT);
         assert_eq!(follower.campaigns(0..500), []);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_that_could_do_harm_or_concern_a_follower_are_ignored() {
+    fn ignores_reports_about_followers_or_under_unsafe_settings() {
         assert!(!Follower::new(2, |_| {}).report(NodeId(3)));
         assert!(!Follower::new(2, |config| config.lease_reads = true).report(LEADER));
         assert!(!Follower::new(2, |config| config.pre_vote = false).report(LEADER));

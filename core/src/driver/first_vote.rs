@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_or_a_higher_term_ends_it_for_good() {
+    fn a_leader_or_higher_term_permanently_cancels_the_first_vote() {
         let heartbeat = Body::Heartbeat { commit: Index(0), round: 1, quiesce: false };
         for (term, body) in [(5, heartbeat), (6, Body::Appended { up_to: Index(0) })] {
             let (mut vote, mut raft) = start(Config::new(NodeId(2)));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn does_not_campaign_if_that_could_disrupt_or_is_unwanted() {
+    fn does_not_campaign_if_disruptive_cancelled_or_low_priority() {
         let campaigns = |change: fn(&mut Config), is_cancelled| {
             let mut config = Config::new(NodeId(1));
             change(&mut config);

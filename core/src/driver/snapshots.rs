@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn is_due_after_so_many_entries_or_bytes_whichever_comes_first() {
+    fn snapshot_is_due_at_the_entry_or_byte_threshold() {
         let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         assert!(!policy().is_due(&log, SECOND), "of nothing");
         grow(&mut log, 999, 10);
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_handed_over_and_is_not_applied_yet_does_not_count() {
+    fn unapplied_entries_do_not_count_towards_a_snapshot() {
         let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         log.submitted(Index(5_000), 5 << 20);
         log.applied(Index(999));
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_big_state_is_not_written_for_a_few_changes() {
+    fn large_state_defers_a_snapshot_until_the_log_grows() {
         let mut log = SnapshotSchedule::new(Index(0), Index(0), 8 << 20, Index(0));
         grow(&mut log, 1_023, 4 << 10);
         assert!(!policy().is_due(&log, SECOND));
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_big_state_is_written_although_the_node_was_started_since_the_last_time() {
+    fn log_from_before_a_restart_counts_towards_a_snapshot() {
         let mut log = SnapshotSchedule::new(Index(0), Index(1_000), 8 << 20, Index(500_000));
         grow(&mut log, 1, 10);
         assert!(policy().is_due(&log, SECOND));
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn keeps_entries_but_no_more_than_some_bytes_of_them() {
+    fn retained_entries_are_limited_by_count_and_bytes() {
         let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         grow(&mut log, 1_000, 10);
         log.published(Index(1_000), 1);
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn holds_what_a_follower_needs_after_the_snapshot_that_it_gets() {
+    fn retains_entries_for_a_follower_receiving_a_snapshot() {
         let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         grow(&mut log, 3_000, 1 << 10);
         log.published(Index(3_000), 1);
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn cuts_in_pieces_of_so_many_bytes() {
+    fn compacts_in_batches_of_bounded_bytes() {
         let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         grow(&mut log, 2_000, 1 << 10);
         log.published(Index(2_000), 1);
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn small_entries_and_unknown_ones_are_cut_by_number() {
+    fn compacts_small_or_unmeasured_entries_by_count() {
         let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         grow(&mut log, 200_000, 0);
         assert_eq!(policy().next_piece(&log, Index(200_000)), Some(Index(MAX_PIECE)));
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_is_twice_what_came_during_the_last_one() {
+    fn compaction_batch_is_twice_the_growth_during_the_previous_one() {
         let to = Index(100_000);
         let mut log = SnapshotSchedule::new(Index(0), to, 0, to);
         log.cutting(true);
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn remembers_a_long_log_in_little_room() {
+    fn tracks_a_long_log_in_bounded_memory() {
         let mut log = SnapshotSchedule::new(Index(0), Index(0), 0, Index(0));
         for n in 1..=100_000_u64 {
             log.submitted(Index(n * 10), 64 << 10);

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_in_a_recording_are_not_believed() {
+    fn rejects_recorded_lengths_above_the_frame_limit() {
         let most = MAX_FRAME as u32;
         let filled = |lens: &[u32]| fill(&lens.iter().copied().map(Left::Command).collect::<Vec<_>>());
         assert!(filled(&[most]).is_some());

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn every_bit_counts_and_the_order_too() {
+    fn digest_depends_on_values_order_and_length() {
         let state = |vote| HardState { term: Term(2), vote };
         assert_ne!(of(&state(None)), of(&state(Some(NodeId(0)))));
         assert_ne!(of(&state(Some(NodeId(1)))), of(&state(Some(NodeId(2)))));
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_message_all_counts_but_payloads() {
+    fn message_digest_covers_everything_but_payload_bytes() {
         let of = |term, body| {
             let mut digest = Digest::default();
             digest.message(&Message { term: Term(term), body });
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn payloads_count_by_their_lengths_and_memberships_whole() {
+    fn action_digest_covers_payload_lengths_and_whole_memberships() {
         let apply = |run: Run| {
             let mut digest = Digest::default();
             digest.action(&Action::Apply(Apply { entries: Few::one(run), done: Few::new() }));
@@ -234,7 +234,7 @@ mod tests {
 
     /// Recordings outlive releases, so these values may change only with [`VERSION`](super::super::VERSION).
     #[test]
-    fn is_the_same_on_every_platform_and_for_ever() {
+    fn digest_is_stable_across_platforms_and_releases() {
         for same in [of(&9_u8), of(&9_u16), of(&9_u32), of(&9_usize)] {
             assert_eq!(same, of(&9_u64));
         }

@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_come_back_as_they_were_and_only_whole() {
+    fn commands_round_trip_and_reject_malformed_bytes() {
         let idle = Some(Duration::from_millis(1500));
         let limits = Limits { sessions: 9, outstanding: 8, reply_bytes: 7, idle };
         for command in [
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_come_back_as_they_were_and_only_whole() {
+    fn replies_round_trip_and_reject_malformed_bytes() {
         for reply in [
             Reply::Applied(Bytes::from_static(b"reply")),
             Reply::Applied(Bytes::new()),

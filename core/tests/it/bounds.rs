@@ -18,7 +18,7 @@ fn overloaded(what: Resource, bound: usize) -> Result<(), Rejected> {
 }
 
 #[test]
-fn what_may_be_uncommitted() {
+fn limits_uncommitted_bytes() {
     let mut cluster = Cluster::with(3, |config| config.max_uncommitted_bytes = 100);
     cluster.elect(1);
     cluster.run(1_000_000);
@@ -35,7 +35,7 @@ fn what_may_be_uncommitted() {
 }
 
 #[test]
-fn what_may_wait_for_a_leaders_own_disk() {
+fn limits_unpersisted_bytes_on_the_leader() {
     let mut cluster = Cluster::with(3, |config| config.max_unpersisted_bytes = 100);
     cluster.elect(1);
     cluster.run(1_000_000);
@@ -50,7 +50,7 @@ fn what_may_wait_for_a_leaders_own_disk() {
 }
 
 #[test]
-fn what_may_wait_for_a_followers_disk() {
+fn limits_unpersisted_bytes_on_a_follower() {
     let mut cluster = Cluster::with(3, |config| config.max_unpersisted_bytes = 100);
     cluster.slow_disks = vec![1];
     let append = |prev: LogId, bytes: Option<usize>| {
@@ -69,7 +69,7 @@ fn what_may_wait_for_a_followers_disk() {
 }
 
 #[test]
-fn what_may_wait_to_be_done() {
+fn limits_queued_actions() {
     let config = Config { max_actions: 3, ..Config::new(NodeId(1)) };
     let fresh = Recovered::fresh(Incarnation(1), Membership::of_voters([NodeId(1), NodeId(2)]));
     let mut raft = Raft::new(config, fresh, Instant(0)).unwrap();
@@ -83,7 +83,7 @@ fn what_may_wait_to_be_done() {
 }
 
 #[test]
-fn how_many_reads_a_leader_takes_from_others() {
+fn limits_read_index_requests_from_followers() {
     let mut cluster = Cluster::with(5, |config| config.max_reads = 2);
     cluster.elect(1);
     cluster.run(1_000_000);
@@ -101,7 +101,7 @@ fn how_many_reads_a_leader_takes_from_others() {
 }
 
 #[test]
-fn how_many_reads_may_wait_for_the_state_machine() {
+fn limits_reads_waiting_for_the_state_machine() {
     let mut cluster = Cluster::with(1, |config| (config.max_reads, config.max_applying_bytes) = (2, 1));
     cluster.stuck_machines = vec![1];
     cluster.elect(1);

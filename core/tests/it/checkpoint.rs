@@ -107,7 +107,7 @@ fn goes_on_as_it_would_have(bytes: &[u8], at: usize, payloads: Payloads) -> bool
 }
 
 #[test]
-fn a_core_that_is_read_back_goes_on_as_the_one_that_was_written() {
+fn deserialized_core_behaves_like_the_original() {
     let config = ProptestConfig { cases: 1500, failure_persistence: None, ..ProptestConfig::default() };
     let taken = std::cell::Cell::new(0);
     proptest!(config, |(bytes in prop::collection::vec(any::<u8>(), 0..3000), at in 0..300_usize, out: bool)| {
@@ -123,9 +123,9 @@ fn contains(bytes: &[u8], secret: &[u8]) -> bool {
     bytes.windows(secret.len()).any(|window| window == secret)
 }
 
-/// Wherever a core keeps payloads (its log, its queue of actions), and whatever brings them.
+/// Covers every input that carries payloads, the log and the action queue.
 #[test]
-fn payloads_can_be_left_out_of_everything() {
+fn payloads_can_be_omitted_from_inputs_and_checkpoints() {
     let fresh = Recovered::fresh(Incarnation(1), Membership::of_voters([NodeId(1)]));
     let mut raft = Raft::new(quorate_core::Config::new(NodeId(1)), fresh, Instant(0)).unwrap();
     raft.step(Instant(0), Input::Tick).unwrap();
@@ -164,9 +164,9 @@ fn payloads_can_be_left_out_of_everything() {
     assert_eq!(back.as_recovered(), raft.as_recovered());
 }
 
-/// What is written by hand is what postcard writes.
+/// The custom serializer must produce the same bytes as postcard.
 #[test]
-fn what_is_packed_is_postcards_format() {
+fn packed_encoding_matches_postcard() {
     let mut membership = Membership::of_voters([NodeId(1), NodeId(300)]);
     membership = Membership::decode(&membership.encode()).unwrap();
     let recovered = Recovered::fresh(Incarnation(u64::MAX), membership);

@@ -35,7 +35,7 @@ fn a_single_node_is_leader_once_its_vote_is_durable() {
 }
 
 #[test]
-fn a_new_leader_takes_over_what_was_committed_and_the_old_one_learns() {
+fn new_leader_keeps_committed_entries_and_the_old_one_catches_up() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.propose(1, 1, b"kept").unwrap();
@@ -56,7 +56,7 @@ fn a_new_leader_takes_over_what_was_committed_and_the_old_one_learns() {
 }
 
 #[test]
-fn everything_durable_survives_a_restart_of_all() {
+fn durable_entries_survive_a_full_cluster_restart() {
     let mut cluster = Cluster::new(3);
     cluster.elect(2);
     for n in 0..100 {
@@ -110,7 +110,7 @@ fn reads_are_linearizable_from_leader_and_follower() {
 }
 
 #[test]
-fn a_read_ends_when_its_leader_does() {
+fn pending_read_is_refused_when_the_leader_steps_down() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.step(1, Input::read(Token(1))).unwrap();
@@ -122,7 +122,7 @@ fn a_read_ends_when_its_leader_does() {
 }
 
 #[test]
-fn acknowledgements_leave_while_appends_keep_coming() {
+fn acknowledgements_are_not_starved_by_continuous_appends() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.slow_disks = vec![2, 3];
@@ -140,7 +140,7 @@ fn acknowledgements_leave_while_appends_keep_coming() {
 }
 
 #[test]
-fn a_leader_whose_own_disk_stalls_refuses_more() {
+fn leader_with_a_stalled_disk_rejects_proposals() {
     let mut cluster = Cluster::with(3, |config| config.max_unpersisted_bytes = 1000);
     cluster.elect(1);
     cluster.slow_disks = vec![1];
@@ -160,7 +160,7 @@ fn a_leader_whose_own_disk_stalls_refuses_more() {
 }
 
 #[test]
-fn a_state_machine_that_is_stuck_pushes_back() {
+fn stalled_state_machine_applies_backpressure() {
     let mut cluster = Cluster::with(3, |config| {
         config.max_applying_bytes = 500;
         config.max_uncommitted_bytes = 2000;
@@ -177,7 +177,7 @@ fn a_state_machine_that_is_stuck_pushes_back() {
 }
 
 #[test]
-fn a_slow_follower_is_not_sent_the_same_again_for_every_read() {
+fn reads_do_not_trigger_retransmission_to_a_slow_follower() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.slow_disks = vec![3];
@@ -202,7 +202,7 @@ fn a_slow_follower_is_not_sent_the_same_again_for_every_read() {
 }
 
 #[test]
-fn an_election_waits_for_a_disk_that_is_still_at_the_last_term() {
+fn new_election_waits_until_the_previous_term_is_durable() {
     let mut cluster = Cluster::with(3, |config| config.pre_vote = false);
     cluster.slow_disks = vec![1];
     for _ in 0..50 {

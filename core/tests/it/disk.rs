@@ -10,7 +10,7 @@ use quorate_core::{
 };
 
 #[test]
-fn a_receipt_of_another_life_or_out_of_turn() {
+fn rejects_stale_and_out_of_order_receipts() {
     let mut cluster = Cluster::new(1);
     cluster.slow_disks = vec![1];
     cluster.fire(1);
@@ -49,7 +49,7 @@ fn receipts(group: u64, life: u64) -> [Receipt; 2] {
 }
 
 #[test]
-fn receipts_become_one_if_they_follow_each_other() {
+fn only_consecutive_receipts_merge() {
     let [first, second] = receipts(1, 1);
     assert_eq!(first.merge(second).unwrap().seq(), WriteSeq(2));
     let [first, second] = receipts(1, 1);
@@ -63,7 +63,7 @@ fn receipts_become_one_if_they_follow_each_other() {
 }
 
 #[test]
-fn after_a_storage_failure_nothing_is_said() {
+fn storage_failure_resolves_requests_and_stops_the_node() {
     let mut cluster = leader();
     cluster.slow_disks = vec![1];
     cluster.propose(1, 7, b"z").unwrap();
@@ -109,9 +109,9 @@ fn reading() -> (Cluster, Load) {
     (cluster, asked.unwrap())
 }
 
-/// Taken for an answer, nothing would be asked for again at once, and so without end; and others would be sent as this log's.
+/// An empty result would be requested again forever, and wrong entries would be replicated as this log's.
 #[test]
-fn a_store_that_answers_with_nothing_or_with_others_is_refused() {
+fn rejects_empty_or_mismatched_loads() {
     let (mut cluster, Load { id, first, .. }) = reading();
     let of_another_term = vec![run(9, first.0, 1)];
     let with_a_gap = vec![run(1, first.0, 1), run(1, first.0 + 2, 1)];
@@ -122,9 +122,9 @@ fn a_store_that_answers_with_nothing_or_with_others_is_refused() {
     }
 }
 
-/// A snapshot may take the place of some of it meanwhile: then that is what the follower needs.
+/// The log is compacted while a load is in flight, so the follower needs the snapshot instead.
 #[test]
-fn what_was_read_before_a_compaction_is_no_mistake() {
+fn load_overtaken_by_compaction_leads_to_a_snapshot() {
     let (mut cluster, load) = reading();
     let answer = Input::Loaded { id: load.id, result: cluster.node(1).disk.load(&load) };
     let snapshot = Snapshot { last: id(1, 1), membership: cluster.raft(1).status().membership };

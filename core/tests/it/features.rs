@@ -115,7 +115,7 @@ fn a_cluster_grows_from_one_to_five_and_shrinks_again() {
 }
 
 #[test]
-fn who_is_removed_hears_of_it_even_if_the_news_is_lost_once() {
+fn removed_node_learns_of_its_removal_despite_a_lost_append() {
     let mut cluster = three();
     cluster.change(1, 70, change(&[ChangeOp::Remove(NodeId(3))])).unwrap();
     // Node 2 is slow to make it durable, and node 3 doesn't hear of it at first.
@@ -192,7 +192,7 @@ fn an_uncommitted_membership_is_rolled_back_with_its_entry() {
 // ---- transfer ----
 
 #[test]
-fn leadership_is_handed_over_at_once_and_without_a_gap_in_the_log() {
+fn leadership_transfer_is_immediate_and_blocks_proposals() {
     let mut cluster = three();
     let before = cluster.now;
     cluster.step(1, Input::TransferLeadership { token: Token(80), to: Some(NodeId(3)) }).unwrap();
@@ -203,7 +203,7 @@ fn leadership_is_handed_over_at_once_and_without_a_gap_in_the_log() {
 }
 
 #[test]
-fn a_transfer_to_a_dead_node_is_given_up_in_time() {
+fn transfer_to_a_dead_node_times_out() {
     let mut cluster = three();
     cluster.propose(1, 79, b"x").unwrap();
     cluster.step(1, Input::TransferLeadership { token: Token(80), to: Some(NodeId(3)) }).unwrap();
@@ -217,7 +217,7 @@ fn a_transfer_to_a_dead_node_is_given_up_in_time() {
 }
 
 #[test]
-fn a_change_that_ends_meanwhile_does_not_end_a_transfer() {
+fn committing_a_membership_change_does_not_abort_a_transfer() {
     let mut cluster = three();
     cluster.change(1, 50, change(&[ChangeOp::AddLearner(NodeId(4))])).unwrap();
     cluster.step(1, Input::TransferLeadership { token: Token(51), to: Some(NodeId(3)) }).unwrap();
@@ -229,7 +229,7 @@ fn a_change_that_ends_meanwhile_does_not_end_a_transfer() {
 }
 
 #[test]
-fn leadership_goes_to_somebody_who_answers() {
+fn untargeted_transfer_picks_a_responsive_voter() {
     for dead in [2, 3] {
         let mut cluster = three();
         cluster.run_unless(1_500_000, |from, to, _| from.0 == dead || to.0 == dead);
@@ -254,7 +254,7 @@ fn lease_read(cluster: &mut Cluster, id: u64, token: u64) -> Option<Outcome> {
 }
 
 #[test]
-fn a_lease_saves_the_round_until_it_ends() {
+fn lease_reads_skip_the_heartbeat_round_until_expiry() {
     let mut cluster = leased(1);
     assert!(cluster.wire.is_empty());
     assert!(matches!(lease_read(&mut cluster, 1, 1), Some(Outcome::Read { .. })));
@@ -267,7 +267,7 @@ fn a_lease_saves_the_round_until_it_ends() {
 }
 
 #[test]
-fn there_is_no_lease_once_another_was_told_to_campaign() {
+fn transfer_disables_the_lease_for_the_rest_of_the_term() {
     let mut cluster = leased(1);
     cluster.step(1, Input::TransferLeadership { token: Token(9), to: Some(NodeId(2)) }).unwrap();
     cluster.wire.clear();
@@ -279,7 +279,7 @@ fn there_is_no_lease_once_another_was_told_to_campaign() {
 }
 
 #[test]
-fn under_leases_a_restarted_node_keeps_its_vote_and_nobody_forgets_or_campaigns() {
+fn leases_block_forced_campaigns_and_votes_after_a_restart() {
     let mut cluster = leased(1);
     assert_eq!(cluster.step(2, Input::ForgetLeader), Err(Rejected::Leased));
     assert_eq!(cluster.step(2, Input::Campaign), Err(Rejected::Leased));
@@ -293,7 +293,7 @@ fn under_leases_a_restarted_node_keeps_its_vote_and_nobody_forgets_or_campaigns(
 }
 
 #[test]
-fn a_read_at_an_index_asks_nobody() {
+fn read_at_an_index_waits_only_for_the_local_state_machine() {
     let mut cluster = three();
     cluster.run(300_000);
     let last = cluster.raft(2).last().index;
@@ -334,7 +334,7 @@ fn proposals_that_arrive_together_leave_in_one_append() {
 }
 
 #[test]
-fn a_favourite_campaigns_first_and_a_dead_one_holds_nobody_up() {
+fn highest_priority_node_wins_unless_it_is_down() {
     for seed in 0..20 {
         let dead = |is: bool| move |from: NodeId, to: NodeId, _: &_| is && (from.0 == 3 || to.0 == 3);
         for is_dead in [false, true] {
@@ -355,7 +355,7 @@ fn a_favourite_campaigns_first_and_a_dead_one_holds_nobody_up() {
 }
 
 #[test]
-fn what_was_under_way_to_a_lost_peer_is_sent_again_at_once() {
+fn unreachable_report_resends_inflight_entries() {
     let mut cluster = three();
     cluster.propose(1, 50, b"x").unwrap();
     cluster.deliver_unless(|_, to, _| to.0 == 2);

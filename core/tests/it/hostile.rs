@@ -78,7 +78,7 @@ fn append(prev: LogId, commit: u64, entries: Vec<Run>) -> Body {
 }
 
 #[test]
-fn absurd_terms_and_indexes() {
+fn out_of_range_terms_and_indexes_change_nothing() {
     for mut cluster in [follower(), leader()] {
         for term in [0, 1 << 63, MAX] {
             unchanged(&mut cluster, 2, term, voted(true));
@@ -100,7 +100,7 @@ fn absurd_terms_and_indexes() {
 }
 
 #[test]
-fn the_last_term_of_all_is_not_overflown() {
+fn maximum_term_does_not_overflow() {
     let mut cluster = Cluster::with(3, |config| config.pre_vote = false);
     let last = (1 << 63) - 1;
     cluster.receive(2, 1, last, Body::Heartbeat { commit: i(0), round: 1, quiesce: false }).unwrap();
@@ -109,7 +109,7 @@ fn the_last_term_of_all_is_not_overflown() {
 }
 
 #[test]
-fn a_commit_beyond_the_log() {
+fn ignores_a_commit_index_beyond_the_log() {
     let mut cluster = follower();
     unchanged(&mut cluster, 2, 2, Body::Heartbeat { commit: i(6), round: 9, quiesce: false });
     unchanged(&mut cluster, 2, 2, Body::Commit { commit: i(6) });
@@ -119,7 +119,7 @@ fn a_commit_beyond_the_log() {
 }
 
 #[test]
-fn a_conflict_at_or_below_the_commit_index() {
+fn ignores_appends_that_conflict_with_committed_entries() {
     let mut cluster = follower();
     for term in [2, 9] {
         unchanged(&mut cluster, 2, term, append(id(2, 2), 3, vec![run(1, 3, 1)]));
@@ -130,7 +130,7 @@ fn a_conflict_at_or_below_the_commit_index() {
 }
 
 #[test]
-fn entries_with_a_gap_or_out_of_order() {
+fn rejects_entries_with_a_gap_or_out_of_order() {
     let mut cluster = follower();
     for entries in [
         vec![run(2, 7, 1)],
@@ -146,7 +146,7 @@ fn entries_with_a_gap_or_out_of_order() {
 }
 
 #[test]
-fn an_acknowledgement_of_what_was_never_sent_does_not_move_commit() {
+fn acknowledging_unsent_entries_does_not_advance_commit() {
     let mut cluster = leader();
     let term = cluster.raft(1).term().0;
     cluster.wire.clear();
@@ -165,7 +165,7 @@ fn an_acknowledgement_of_what_was_never_sent_does_not_move_commit() {
 }
 
 #[test]
-fn two_leaders_in_a_term() {
+fn ignores_a_second_leader_in_the_same_term() {
     let mut cluster = follower();
     unchanged(&mut cluster, 3, 2, append(id(2, 5), 3, vec![run(2, 6, 1)]));
     unchanged(&mut cluster, 3, 2, Body::Heartbeat { commit: i(3), round: 1, quiesce: false });
@@ -176,7 +176,7 @@ fn two_leaders_in_a_term() {
 }
 
 #[test]
-fn answers_from_strangers_and_messages_from_oneself() {
+fn rejects_replies_from_non_members_and_messages_from_self() {
     for mut cluster in [follower(), leader()] {
         let term = cluster.raft(1).term().0;
         for body in [
@@ -203,7 +203,7 @@ fn answers_from_strangers_and_messages_from_oneself() {
 }
 
 #[test]
-fn a_vote_from_a_stranger_cannot_depose_a_healthy_leader() {
+fn vote_request_from_a_non_member_cannot_depose_a_healthy_leader() {
     let mut cluster = leader();
     let term = cluster.raft(1).term().0;
     unchanged(&mut cluster, 9, term + 5, vote(id(term, 1000)));
@@ -211,7 +211,7 @@ fn a_vote_from_a_stranger_cannot_depose_a_healthy_leader() {
 }
 
 #[test]
-fn an_old_answer_to_another_life_is_not_taken_for_one_to_this() {
+fn ignores_pre_vote_replies_from_before_a_restart() {
     let mut cluster = Cluster::new(3);
     cluster.now = cluster.now.plus(3_000_000);
     cluster.fire(1);
@@ -231,7 +231,7 @@ fn an_old_answer_to_another_life_is_not_taken_for_one_to_this() {
 }
 
 #[test]
-fn a_clock_that_goes_back_is_held_and_counted() {
+fn clock_regression_is_clamped_and_counted() {
     let mut cluster = leader();
     let role = cluster.raft(1).role();
     let now = cluster.now;
@@ -242,7 +242,7 @@ fn a_clock_that_goes_back_is_held_and_counted() {
 }
 
 #[test]
-fn only_answers_keep_a_leader_in_office() {
+fn only_valid_replies_count_for_check_quorum() {
     let mut cluster = leader();
     let (term, started) = (cluster.raft(1).term().0, cluster.now);
     let deaf = |cluster: &Cluster| cluster.raft(1).role() != RoleKind::Leader;
@@ -259,7 +259,7 @@ fn only_answers_keep_a_leader_in_office() {
 }
 
 #[test]
-fn an_entry_where_a_snapshot_ends_must_be_the_snapshots() {
+fn rejects_an_append_that_conflicts_with_the_snapshot() {
     let membership = quorate_core::Membership::of_voters([1, 2, 3].map(NodeId));
     let mut recovered = quorate_core::Recovered::fresh(quorate_core::Incarnation(1), membership.clone());
     recovered.snapshot = Some(quorate_core::Snapshot { last: id(5, 10), membership });
@@ -283,7 +283,7 @@ fn an_entry_of_term_0_is_malformed() {
 }
 
 #[test]
-fn messages_of_every_kind_from_oneself_and_from_nobody() {
+fn rejects_every_message_from_self_or_node_zero() {
     for mut cluster in [follower(), leader()] {
         let now = cluster.raft(1).term().0;
         for body in [now, now + 1].into_iter().flat_map(every_kind) {
@@ -296,7 +296,7 @@ fn messages_of_every_kind_from_oneself_and_from_nobody() {
 }
 
 #[test]
-fn messages_of_every_kind_of_an_earlier_term() {
+fn messages_from_an_earlier_term_change_nothing() {
     for mut cluster in [follower(), leader()] {
         // An election passes, so that there is an earlier term in which things were said.
         let now = cluster.raft(1).term().0 + 1;
@@ -314,7 +314,7 @@ fn messages_of_every_kind_of_an_earlier_term() {
 }
 
 #[test]
-fn a_node_that_was_removed_is_not_heard() {
+fn ignores_messages_from_a_removed_node() {
     let mut cluster = leader();
     let remove = MembershipChange::new(vec![ChangeOp::Remove(NodeId(3))]);
     cluster.change(1, 50, remove).unwrap();
@@ -341,7 +341,7 @@ fn a_node_that_was_removed_is_not_heard() {
 }
 
 #[test]
-fn a_node_of_a_future_membership_is_answered_and_not_counted() {
+fn unknown_node_can_get_a_vote_but_its_replies_are_rejected() {
     let mut cluster = follower();
     for body in every_kind(2) {
         let answers = matches!(
@@ -371,7 +371,7 @@ fn a_node_of_a_future_membership_is_answered_and_not_counted() {
 }
 
 #[test]
-fn an_order_to_campaign_from_who_does_not_lead() {
+fn rejects_timeout_now_from_a_non_leader() {
     let mut cluster = follower();
     refused(&mut cluster, 3, 2, Body::TimeoutNow);
     refused(&mut cluster, 9, 2, Body::TimeoutNow);
@@ -384,7 +384,7 @@ fn an_order_to_campaign_from_who_does_not_lead() {
 }
 
 #[test]
-fn an_order_to_campaign_for_who_has_no_vote() {
+fn learner_ignores_timeout_now() {
     let mut cluster = leader();
     cluster.start(4, Disk::default());
     let learner = MembershipChange::new(vec![ChangeOp::AddLearner(NodeId(4))]);
@@ -396,9 +396,9 @@ fn an_order_to_campaign_for_who_has_no_vote() {
     assert_eq!((cluster.raft(4).role(), cluster.raft(4).term()), (RoleKind::Follower, term));
 }
 
-/// A leader that nobody holds to a quorum could lead for ever; those who hear it protect it all the same.
+/// Without check-quorum the leader yields to a higher term, but followers that hear from it do not.
 #[test]
-fn a_candidate_where_leaders_are_not_held_to_a_quorum() {
+fn without_check_quorum_only_followers_ignore_vote_requests() {
     let mut cluster = Cluster::with(3, |config| config.check_quorum = false);
     cluster.elect(1);
     cluster.deliver();
@@ -410,7 +410,7 @@ fn a_candidate_where_leaders_are_not_held_to_a_quorum() {
 }
 
 #[test]
-fn votes_that_speak_of_commits_that_cannot_be() {
+fn ignores_impossible_commit_hints_in_votes() {
     let mut cluster = follower();
     let before = |commit| Body::Vote { last: id(2, 9), commit, transfer: false };
     for commit in [id(2, 10), id(3, 9), id(0, 4), id(2, MAX)] {
@@ -435,7 +435,7 @@ fn votes_that_speak_of_commits_that_cannot_be() {
 }
 
 #[test]
-fn snapshots_that_cannot_be() {
+fn rejects_snapshots_with_an_invalid_last_entry() {
     let mut cluster = follower();
     for last in [LogId::ZERO, id(2, 0), id(0, 7), id(2, MAX), id(2, 1 << 63), id(3, 7)] {
         refused(&mut cluster, 2, 2, install(last));
@@ -450,7 +450,7 @@ fn snapshots_that_cannot_be() {
 }
 
 #[test]
-fn a_snapshot_that_conflicts_with_what_is_committed() {
+fn rejects_a_snapshot_that_conflicts_with_committed_entries() {
     let mut cluster = follower();
     for term in [2, 9] {
         refused(&mut cluster, 2, term, install(id(1, 3)));
@@ -468,7 +468,7 @@ fn a_snapshot_that_conflicts_with_what_is_committed() {
 }
 
 #[test]
-fn a_snapshot_whose_learner_is_a_voter_too() {
+fn rejects_a_snapshot_whose_learner_is_also_a_voter() {
     let parts = quorate_core::MembershipParts {
         voters: vec![NodeId(1), NodeId(2), NodeId(3)],
         learners: vec![NodeId(4)],
@@ -506,7 +506,7 @@ fn sending() -> Cluster {
 }
 
 #[test]
-fn bogus_answers_of_who_is_getting_a_snapshot() {
+fn rejects_bogus_replies_during_a_snapshot_transfer() {
     let mut cluster = sending();
     let now = cluster.raft(1).term().0;
     let (last, commit) = (cluster.raft(1).last().index.0, cluster.raft(1).commit());
@@ -530,7 +530,7 @@ fn bogus_answers_of_who_is_getting_a_snapshot() {
 }
 
 #[test]
-fn the_end_of_a_snapshot_that_nobody_sends() {
+fn rejects_completion_of_an_unknown_snapshot_transfer() {
     for mut cluster in [follower(), leader(), sending()] {
         for arrived in [true, false] {
             for id in [0, 999, MAX] {
@@ -553,7 +553,7 @@ fn the_end_of_a_snapshot_that_nobody_sends() {
 }
 
 #[test]
-fn compaction_of_what_is_not_applied_or_is_gone_already() {
+fn rejects_compaction_of_unapplied_or_compacted_entries() {
     let mut cluster = follower();
     for (index, keep) in [(0, 0), (0, MAX), (4, 0), (4, 9), (5, 0), (6, 0), (1 << 63, 0), (MAX, MAX)] {
         let said = no_change(&mut cluster, Input::Compact { snapshot: i(index), keep });
@@ -571,7 +571,7 @@ fn compaction_of_what_is_not_applied_or_is_gone_already() {
 }
 
 #[test]
-fn questions_and_answers_about_reads_without_a_name() {
+fn read_index_replies_are_matched_by_request_id() {
     let mut cluster = follower();
     cluster.step(1, Input::read(Token(5))).unwrap();
     let asked = cluster.wire.iter().find_map(|(_, _, message)| match message.body {
@@ -606,7 +606,7 @@ fn questions_and_answers_about_reads_without_a_name() {
 }
 
 #[test]
-fn orders_that_make_no_sense() {
+fn invalid_local_inputs_change_nothing() {
     let mut cluster = follower();
     for input in [
         Input::Applied { up_to: i(4) },

@@ -36,7 +36,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_frame_is_what_the_file_says(message in message()) {
+    fn frames_match_the_proto_schema(message in message()) {
         let pool = descriptors_once();
         let frame = wire::encode(&message);
         let (prefix, header) = frame.head().split_at(5);
@@ -65,7 +65,7 @@ proptest! {
 }
 
 #[test]
-fn every_kind_in_the_file_is_known_to_the_code() {
+fn decodes_every_message_kind_in_the_proto_schema() {
     let pool = descriptors();
     let header = pool.get_message_by_name("quorate.v1.Header").unwrap();
     for field in header.oneofs().next().unwrap().fields() {
@@ -93,7 +93,7 @@ fn every_kind_in_the_file_is_known_to_the_code() {
 }
 
 #[test]
-fn a_membership_is_what_the_file_says() {
+fn membership_encoding_matches_the_proto_schema() {
     let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
     let parts = MembershipParts {
         voters: ids(&[1, 2, 4]),

@@ -45,7 +45,7 @@ fn words(cluster: &Cluster, from: u64, quiesces: bool) -> usize {
 }
 
 #[test]
-fn who_sleeps_waits_for_nothing_and_says_nothing() {
+fn quiesced_nodes_have_no_deadline_and_send_nothing() {
     let mut cluster = asleep();
     cluster.now = cluster.now.plus(3_600_000_000);
     for id in 1..=3 {
@@ -61,9 +61,9 @@ fn who_sleeps_waits_for_nothing_and_says_nothing() {
     assert_eq!(sleepers(&cluster), [1, 2, 3]);
 }
 
-/// Each of these wakes a leader, which says so to everyone at once; and it has its quorum to find anew.
+/// The woken leader sends heartbeats at once, and gets a fresh check-quorum period.
 #[test]
-fn what_wakes_a_leader() {
+fn requests_and_peer_activity_wake_the_leader() {
     let pre_vote =
         |cluster: &Cluster| Body::PreVote { id: RequestId::default(), last: cluster.raft(1).last() };
     let receive = |from: u64, term: Term, body: Body| Input::Receive {
@@ -107,9 +107,9 @@ fn what_wakes_a_leader() {
     }
 }
 
-/// A leader that was woken, and hears from nobody, steps down as any other does.
+/// Check-quorum applies to a woken leader as to any other.
 #[test]
-fn a_leader_that_wakes_alone_gives_up_after_an_election_timeout() {
+fn isolated_leader_steps_down_an_election_timeout_after_waking() {
     let mut cluster = asleep();
     cluster.now = cluster.now.plus(60_000_000);
     cluster.step(1, Input::read(Token(5))).unwrap();
@@ -120,7 +120,7 @@ fn a_leader_that_wakes_alone_gives_up_after_an_election_timeout() {
 }
 
 #[test]
-fn what_is_refused_wakes_nobody() {
+fn rejected_inputs_do_not_wake_the_group() {
     let mut cluster = asleep();
     let bound = Config::new(NodeId(1)).max_uncommitted_bytes;
     let big = vec![0; bound + 1];
@@ -149,9 +149,9 @@ fn what_is_refused_wakes_nobody() {
     assert!(cluster.wire.is_empty());
 }
 
-/// Late answers, and questions of who is no member.
+/// Unreachable peers wake the leader only once it has lost its quorum.
 #[test]
-fn what_is_taken_and_wakes_nobody() {
+fn late_replies_and_non_members_do_not_wake_the_group() {
     let mut cluster = asleep();
     let (term, last) = (cluster.raft(1).term().0, cluster.raft(1).last());
     for body in [
@@ -179,7 +179,7 @@ fn what_is_taken_and_wakes_nobody() {
 }
 
 #[test]
-fn what_wakes_a_follower() {
+fn leader_loss_reads_and_messages_wake_a_follower() {
     let term = |c: &Cluster| c.raft(1).term();
     let wakers: Vec<Waker> = vec![
         ("leader lost", Box::new(|_| Input::Unreachable { peer: NodeId(1) })),
@@ -216,7 +216,7 @@ fn what_wakes_a_follower() {
 }
 
 #[test]
-fn a_follower_that_a_late_snapshot_wakes_does_not_depose_its_leader() {
+fn follower_woken_by_a_late_snapshot_does_not_depose_its_leader() {
     let mut cluster = sleep(Cluster::with(3, |config| {
         (config.quiesce_after, config.pre_vote) = (config.election_timeout, false);
     }));
@@ -230,10 +230,10 @@ fn a_follower_that_a_late_snapshot_wakes_does_not_depose_its_leader() {
     );
 }
 
-/// A request wakes it, and the leader has its time to be heard. Then, or if it was woken by something else, the log alone counts,
-/// however lately the leader spoke.
+/// The wait gives the leader time to be heard. After it, or once the leader is reported unreachable, only the
+/// candidate's log decides the vote.
 #[test]
-fn who_was_woken_by_a_candidate_waits_for_its_leader_and_then_judges_by_the_log() {
+fn follower_woken_by_a_candidate_waits_an_election_timeout_to_vote() {
     let mut cluster = asleep();
     let (term, last) = (cluster.raft(1).term().0, cluster.raft(1).last());
     for since in [0, 500_000, 499_999] {
@@ -260,9 +260,9 @@ fn who_was_woken_by_a_candidate_waits_for_its_leader_and_then_judges_by_the_log(
     assert_eq!((cluster.leader(), cluster.raft(2).term().0), (Some(1), term));
 }
 
-/// Only the newest round, of the leader that is followed, about the log that is here, and durable.
+/// A follower quiesces only on its leader's newest round, and only if its durable log matches.
 #[test]
-fn forged_and_old_words_of_sleep() {
+fn follower_ignores_stale_or_mismatched_quiesce_heartbeats() {
     let mut cluster = Cluster::with(3, |config| config.quiesce_after = config.election_timeout);
     cluster.elect(1);
     cluster.run(300_000);
@@ -298,7 +298,7 @@ fn forged_and_old_words_of_sleep() {
 }
 
 #[test]
-fn there_is_no_lease_from_the_first_word_of_sleep_until_it_is_over() {
+fn quiescing_suspends_the_lease_until_a_quorum_replies() {
     let mut cluster = asleep_with_leases();
     assert_eq!(cluster.raft(1).status().lease_until, None);
     assert!(cluster.step(2, Input::Campaign).is_ok(), "no lease rests on who sleeps");
@@ -310,9 +310,9 @@ fn there_is_no_lease_from_the_first_word_of_sleep_until_it_is_over() {
     assert_eq!(cluster.step(2, Input::Campaign), Err(Rejected::Leased));
 }
 
-/// Nobody says that all sleep but who has all: each of these keeps a leader awake.
+/// The leader quiesces only when the group has no work left.
 #[test]
-fn what_keeps_a_leader_awake() {
+fn lagging_peers_joining_learners_and_reads_prevent_quiescence() {
     let new = || {
         let mut cluster = Cluster::with(3, |config| config.quiesce_after = config.election_timeout);
         cluster.elect(1);
@@ -344,7 +344,7 @@ fn what_keeps_a_leader_awake() {
 }
 
 #[test]
-fn a_leader_that_steps_down_is_the_last_to_ask() {
+fn leader_that_steps_down_campaigns_last() {
     for quiesces in [false, true] {
         let mut cluster = if quiesces { asleep() } else { Cluster::new(3) };
         if !quiesces {
@@ -361,9 +361,9 @@ fn a_leader_that_steps_down_is_the_last_to_ask() {
     }
 }
 
-/// Its answers would be old news from anybody else.
+/// The same reply from any other peer is ignored as stale.
 #[test]
-fn a_leader_wakes_when_somebody_speaks_who_was_lost() {
+fn reply_from_an_unreachable_peer_wakes_the_leader() {
     let mut cluster = asleep();
     let term = cluster.raft(1).term().0;
     cluster.step(1, Input::Unreachable { peer: NodeId(3) }).unwrap();
@@ -373,9 +373,9 @@ fn a_leader_wakes_when_somebody_speaks_who_was_lost() {
     assert_eq!(sleepers(&cluster), [2, 3]);
 }
 
-/// Who has no vote, and hears of no leader: it asks where groups sleep, and if it is a member.
+/// The pre-vote wakes a quiesced leader. A node outside the membership sends none.
 #[test]
-fn who_asks_to_be_led() {
+fn leaderless_learner_sends_pre_votes_only_with_quiescence() {
     let learner = |configure, membership: Membership| {
         let mut cluster = Cluster::with(2, configure);
         cluster.start_as(3, Disk::default(), membership);

@@ -31,7 +31,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 3000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn reached_is_the_highest_that_a_quorum_has(
+    fn reached_returns_the_highest_value_held_by_a_quorum(
         membership in membership(),
         values in prop::collection::btree_map(1..14_u64, 0..20_u64, 0..14),
     ) {

@@ -30,7 +30,7 @@ fn a_lone_voter_that_restarts_respects_the_lease() {
     assert!(!both, "a stale lease read");
 }
 
-/// A grant that waits for its fsync is replaced by the refusal of an older vote of the same candidate.
+/// A granted vote that waits for its fsync must not be replaced by the rejection of an older request.
 #[test]
 fn a_parked_grant_survives_a_late_vote() {
     let mut c = Cluster::new(3);
@@ -43,9 +43,9 @@ fn a_parked_grant_survives_a_late_vote() {
     assert!(c.wire.iter().any(|(_, _, m)| matches!(m.body, Body::VoteReply { granted: true, .. })));
 }
 
-/// Stuck at a later term, with a leader that is not in the old membership.
+/// The node is stuck at a higher term, and the leader is not in the membership that it knows.
 #[test]
-fn a_node_at_a_later_term_is_led_by_a_leader_it_does_not_know() {
+fn node_at_a_higher_term_catches_up_from_an_unknown_leader() {
     let mut c = Cluster::with(3, |c| c.pre_vote = false);
     c.elect(1);
     c.run(300_000);
@@ -73,7 +73,7 @@ fn a_node_at_a_later_term_is_led_by_a_leader_it_does_not_know() {
     assert_eq!(c.raft(3).last(), c.raft(4).last());
 }
 
-/// Reads at an index fill the queue without end.
+/// Reads at an index must not grow the action queue without limit.
 #[test]
 fn reads_at_an_index_are_bounded_too() {
     let mut raft = Raft::new(
@@ -88,9 +88,9 @@ fn reads_at_an_index_are_bounded_too() {
     assert!(refused, "{} actions", raft.drain().count());
 }
 
-/// Hopeless reads hold up all others for ever.
+/// Such reads have their own limit, and can be cancelled.
 #[test]
-fn hopeless_reads_hold_up_the_others() {
+fn reads_at_an_unreached_index_do_not_block_other_reads() {
     let mut c = Cluster::new(1);
     c.elect(1);
     for n in 0..8192 {
@@ -107,7 +107,7 @@ fn hopeless_reads_hold_up_the_others() {
     assert_eq!(c.step(1, absurd), Err(Rejected::Exhausted));
 }
 
-/// An append that its own decoder refuses.
+/// An append at the size limit must not exceed what the decoder accepts.
 #[test]
 fn an_append_of_many_small_runs_fits_a_frame() {
     let mut config = Config::new(NodeId(1));
@@ -123,16 +123,14 @@ fn an_append_of_many_small_runs_fits_a_frame() {
     assert!(len <= wire::MAX_FRAME, "{len} > {}", wire::MAX_FRAME);
 }
 
-/// Node id u64::MAX.
 #[test]
-fn the_largest_node_id() {
+fn membership_built_from_the_largest_node_id_round_trips() {
     let m = Membership::of_voters([NodeId(u64::MAX)]);
     assert_eq!(Membership::decode(&m.encode()), Ok(m));
 }
 
-/// One poll a step: nothing is ever sent.
 #[test]
-fn one_poll_a_step_is_enough() {
+fn sends_are_not_starved_by_one_poll_per_step() {
     let mut c = Cluster::new(3);
     c.elect(1);
     c.run(300_000);
@@ -154,9 +152,8 @@ fn one_poll_a_step_is_enough() {
     assert!(sent > 0);
 }
 
-/// An answer of the life before is taken for damage.
 #[test]
-fn an_answer_to_another_life_is_stale() {
+fn load_from_an_earlier_incarnation_is_not_reported_as_corrupt() {
     let mut c = Cluster::new(1);
     c.elect(1);
     for n in 1..20 {
@@ -197,9 +194,8 @@ fn an_answer_to_another_life_is_stale() {
     }
 }
 
-/// A late TimeoutNow makes a node that has been removed depose a healthy leader.
 #[test]
-fn a_late_order_to_campaign_does_not_let_a_removed_node_depose() {
+fn late_timeout_now_does_not_let_a_removed_node_depose_the_leader() {
     let mut c = Cluster::new(3);
     c.elect(1);
     c.run(300_000);
@@ -216,9 +212,9 @@ fn a_late_order_to_campaign_does_not_let_a_removed_node_depose() {
     assert_eq!((c.raft(1).role(), c.raft(1).term()), (RoleKind::Leader, term));
 }
 
-/// A leader hands out its last committed entries only after it has read them back: what they took of the bound is free again.
+/// The cache is too small for the entry, so the leader must load it before applying it.
 #[test]
-fn what_was_read_back_and_handed_out_is_uncommitted_no_more() {
+fn entries_applied_from_storage_release_uncommitted_bytes() {
     let mut c = Cluster::with(1, |c| {
         c.max_cached_bytes = 1;
         c.max_uncommitted_bytes = 64;
@@ -234,9 +230,9 @@ fn what_was_read_back_and_handed_out_is_uncommitted_no_more() {
     c.propose(1, 8, &[b'y'; 50]).unwrap();
 }
 
-/// Whoever votes before it can have been asked made a leader of a term that a crash could take back.
+/// Otherwise votes that arrive early would elect a leader for a term that a crash could undo.
 #[test]
-fn answers_to_a_candidate_that_has_asked_nobody_yet() {
+fn candidate_does_not_win_before_its_term_is_durable() {
     let mut c = Cluster::with(3, |c| c.pre_vote = false);
     c.slow_disks.push(1);
     c.step(1, Input::Campaign).unwrap();
@@ -249,9 +245,9 @@ fn answers_to_a_candidate_that_has_asked_nobody_yet() {
     assert_eq!(c.raft(1).role(), RoleKind::Leader);
 }
 
-/// A state machine that writes seldom lags behind its own snapshot, and its node restarts into a group with nothing to do.
+/// A state machine that flushes rarely can lag behind its own snapshot. Catching up needs no new entry.
 #[test]
-fn what_a_snapshot_says_was_committed_is_applied_without_a_new_entry() {
+fn idle_node_applies_up_to_its_snapshot_after_a_restart() {
     let mut c = Cluster::new(3);
     c.elect(1);
     for token in 0..5 {

@@ -17,7 +17,7 @@ use std::{
 use script::{Outcome, check};
 
 #[test]
-fn the_scripts_say_what_they_said_when_they_were_read() {
+fn golden_scripts_match_their_expected_output() {
     let update = std::env::var_os("UPDATE_SCRIPTS").is_some();
     let only = std::env::var("SCRIPT").unwrap_or_default();
     let mut complaints = Vec::new();
@@ -54,14 +54,14 @@ fn complaint(text: &str) -> String {
 }
 
 #[test]
-fn a_script_that_is_as_it_should_be_passes_and_is_left_alone() {
+fn matching_script_passes_and_is_not_rewritten() {
     let text = "# A node that has nothing.\n\n> nodes 1\nok\n\n> log 1\nn1 [] durable 0 commit 0\n";
     assert_eq!(check(text, false), Ok(Outcome::Same));
     assert_eq!(check(text, true), Ok(Outcome::Same));
 }
 
 #[test]
-fn other_words_than_expected_are_shown_beside_what_was_expected() {
+fn mismatch_shows_expected_and_actual_output() {
     let said = complaint("# Text.\n> nodes 1\nok\n> log 1\nn1 [1@T1] durable 0 commit 0\n");
     assert!(said.contains("line 4: log 1"), "{said}");
     assert!(said.contains("- n1 [1@T1] durable 0") && said.contains("+ n1 [] durable 0"), "{said}");
@@ -75,7 +75,7 @@ fn an_update_keeps_comments_and_commands_and_replaces_the_rest() {
 }
 
 #[test]
-fn mistakes_in_a_script_are_found() {
+fn rejects_malformed_scripts() {
     for (text, mistake) in [
         ("", "begins with a comment"),
         ("> nodes 1\nok\n", "begins with a comment"),

@@ -11,7 +11,7 @@ use quorate_core::{
 };
 
 #[test]
-fn each_setting_has_its_bounds() {
+fn validates_the_range_of_each_setting() {
     type Set = fn(&mut Config);
     let ms = Duration::from_millis;
     let check = |set: Set| {
@@ -114,7 +114,7 @@ fn compacted() -> Recovered {
 }
 
 #[test]
-fn what_a_store_brings_back_must_be_possible() {
+fn rejects_inconsistent_recovered_state() {
     type Change = fn(&mut Recovered);
     let check = |mut recovered: Recovered, change: Change| {
         change(&mut recovered);
@@ -193,7 +193,7 @@ fn what_a_store_brings_back_must_be_possible() {
 }
 
 #[test]
-fn a_core_that_has_done_nothing_is_as_it_was_recovered() {
+fn new_core_reports_the_state_it_was_recovered_from() {
     use quorate_core::{Body, Few, Input, Message, WriteSeq};
 
     let mut raft = Raft::new(Config::new(NodeId(3)), sound(), Instant(0)).unwrap();

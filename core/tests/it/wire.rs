@@ -18,7 +18,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_frame_is_read_back_as_it_was_or_refused_as_malformed(message in message()) {
+    fn valid_frames_round_trip_and_malformed_ones_are_rejected(message in message()) {
         let frame = wire::encode(&message).into_bytes();
         match (message.validate(), wire::decode(&frame)) {
             (Ok(()), decoded) => prop_assert_eq!(decoded, Ok(message)),
@@ -32,12 +32,12 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let _either = wire::decode(&bytes);
     }
 
     #[test]
-    fn a_damaged_frame_is_read_or_refused(message in message(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
+    fn bit_flip_never_decodes_to_a_malformed_message(message in message(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
         let mut frame = wire::encode(&message).into_bytes().to_vec();
         let at = at.index(frame.len());
         frame[at] ^= 1 << bit;
@@ -61,7 +61,7 @@ fn every_truncation_is_refused() {
 }
 
 #[test]
-fn numbers_that_end_a_byte_are_read_as_they_were() {
+fn varints_round_trip_at_byte_boundaries() {
     for round in (7..63).step_by(7).flat_map(|bits| [(1 << bits) - 1, 1 << bits, (1 << bits) + 1]) {
         let body = Body::Heartbeat { commit: common::i(round), round, quiesce: false };
         let message = Message { term: Term(round), body };
@@ -70,7 +70,7 @@ fn numbers_that_end_a_byte_are_read_as_they_were() {
 }
 
 #[test]
-fn a_frame_has_a_length_and_a_longest() {
+fn frame_reports_its_length_and_oversized_ones_are_rejected() {
     let message = append();
     let frame = wire::encode(&message);
     assert!(frame.bytes() > frame.head().len());
@@ -83,7 +83,7 @@ fn a_frame_has_a_length_and_a_longest() {
 }
 
 #[test]
-fn an_unknown_version_is_refused_with_those_that_are_known() {
+fn unknown_version_error_lists_the_supported_versions() {
     let mut frame = wire::encode(&append()).into_bytes().to_vec();
     frame[0] = 9;
     let error = wire::decode(&frame).unwrap_err();
@@ -92,7 +92,7 @@ fn an_unknown_version_is_refused_with_those_that_are_known() {
 }
 
 #[test]
-fn announced_lengths_are_not_believed() {
+fn rejects_lengths_beyond_the_end_of_the_frame() {
     // A header of 2 GiB, of which nothing has come.
     let frame = [&[wire::VERSION][..], &(1_u32 << 31).to_le_bytes()].concat();
     assert_eq!(wire::decode(&frame), Err(DecodeError::Truncated { len: 5, wanted: 5 + (1 << 31) }));
@@ -103,7 +103,7 @@ fn announced_lengths_are_not_believed() {
 }
 
 #[test]
-fn absurd_terms_are_refused_at_the_edge() {
+fn decoder_rejects_out_of_range_terms() {
     for term in [0, 1 << 63, u64::MAX] {
         let message = Message { term: Term(term), body: voted(true) };
         let error = wire::decode(&wire::encode(&message).into_bytes()).unwrap_err();

@@ -17,11 +17,11 @@ fn a_follower_rejects_a_request_and_names_the_leader() {
     assert_eq!(refused, Err(Rejected::NotLeader { leader: Some(NodeId(1)) }));
 }
 
-/// diss. 6.2: "They must discard this information when starting a new election or when the term changes": followers, who leads.
+/// diss. 6.2: "They must discard this information when starting a new election or when the term changes".
 ///
 /// Mutation: leader-remembered
 #[test]
-fn who_led_before_is_not_named() {
+fn follower_forgets_the_leader_on_a_new_term_or_election() {
     let mut cluster = led(3);
     let later = term(&cluster, 2) + 1;
     cluster.receive(3, 2, later, voted(false)).unwrap();
@@ -37,7 +37,7 @@ fn who_led_before_is_not_named() {
 ///
 /// Mutation: unknown-called-refused
 #[test]
-fn what_was_appended_when_leadership_was_lost_has_no_known_outcome() {
+fn pending_proposal_has_an_unknown_outcome_after_losing_leadership() {
     let mut cluster = led(3);
     cluster.propose(1, 7, b"x").unwrap();
     let later = term(&cluster, 1) + 1;
@@ -45,8 +45,8 @@ fn what_was_appended_when_leadership_was_lost_has_no_known_outcome() {
     assert_eq!(cluster.node(1).outcomes, [(Token(7), Outcome::Unknown)]);
 }
 
-/// §5.6: "broadcastTime ≪ electionTimeout": who hears a heartbeat only once in an election timeout would campaign all the
-/// time.
+/// §5.6: "broadcastTime ≪ electionTimeout": with only one heartbeat per election timeout, followers would campaign
+/// constantly.
 ///
 /// Mutation: heartbeat-as-long-as-a-timeout
 #[test]

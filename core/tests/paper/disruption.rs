@@ -9,7 +9,7 @@ use crate::{common::*, support::*};
 ///
 /// Mutation: no-stickiness
 #[test]
-fn who_hears_a_leader_does_not_help_to_depose_it() {
+fn ignores_vote_requests_while_the_leader_is_alive() {
     let mut cluster = led(3);
     let now = term(&cluster, 1);
     for node in [1, 2] {
@@ -27,7 +27,7 @@ fn who_hears_a_leader_does_not_help_to_depose_it() {
 ///
 /// Mutation: pre-vote-beside-a-leader
 #[test]
-fn who_hears_a_leader_encourages_nobody() {
+fn rejects_pre_votes_while_the_leader_is_alive() {
     let mut cluster = led(3);
     let now = term(&cluster, 1);
     let ask = |cluster: &mut Cluster, node| {
@@ -45,7 +45,7 @@ fn who_hears_a_leader_encourages_nobody() {
 ///
 /// Mutation: no-stickiness
 #[test]
-fn a_removed_server_disrupts_nobody() {
+fn removed_server_cannot_disrupt_the_leader() {
     let mut cluster = impatient(3);
     cluster.elect(1);
     let now = term(&cluster, 1);

@@ -9,7 +9,7 @@ use crate::{common::*, support::*};
 ///
 /// Mutation: vote-reply-before-durable
 #[test]
-fn nothing_is_said_before_term_and_vote_are_durable() {
+fn vote_reply_waits_until_term_and_vote_are_durable() {
     let mut cluster = Cluster::new(3);
     cluster.slow_disks = vec![1];
     cluster.receive(2, 1, 3, vote(LogId::ZERO)).unwrap();
@@ -29,12 +29,12 @@ fn unsure_candidate() -> Cluster {
     cluster
 }
 
-/// The same for RequestVote: it claims term and vote, and the log up to its end. Let it go early, and a candidate that loses
-/// the tail of its log in a crash could be elected by a grant that was for a longer one.
+/// The same for RequestVote, which reports the term, vote and last entry. If it were sent early, a candidate that loses
+/// its log's tail in a crash could win with votes granted for the longer log.
 ///
 /// Mutation: vote-request-before-durable
 #[test]
-fn a_candidate_asks_for_votes_when_its_own_is_durable_and_its_log() {
+fn vote_requests_wait_until_own_vote_and_log_are_durable() {
     let mut cluster = unsure_candidate();
     assert_eq!(on_wire(&cluster, is_vote), []);
     cluster.persist_one(1);
@@ -43,11 +43,11 @@ fn a_candidate_asks_for_votes_when_its_own_is_durable_and_its_log() {
     assert_eq!(on_wire(&cluster, is_vote), [(1, 2), (1, 3)]);
 }
 
-/// §5.2: "votes for itself": with a vote that is durable, like anybody else's.
+/// §5.2: "votes for itself": like any other vote, it counts only once it is durable.
 ///
 /// Mutation: own-vote-at-once
 #[test]
-fn the_own_vote_counts_when_it_is_durable() {
+fn candidate_counts_its_own_vote_only_when_durable() {
     let mut cluster = unsure_candidate();
     cluster.persist_one(1);
     cluster.receive(2, 1, 2, voted(true)).unwrap();
@@ -56,12 +56,12 @@ fn the_own_vote_counts_when_it_is_durable() {
     assert_eq!(role(&cluster, 1), RoleKind::Leader);
 }
 
-/// §5.2: a candidate "returns to follower state": requests for votes that are still held back then never leave. The log that
-/// they speak of may be gone.
+/// §5.2: a candidate "returns to follower state": its unsent vote requests are dropped, because the log that they
+/// describe may have been truncated.
 ///
 /// Mutation: candidacy-outlives
 #[test]
-fn a_candidacy_that_is_over_asks_for_no_votes() {
+fn former_candidate_drops_its_unsent_vote_requests() {
     let mut cluster = unsure_candidate();
     cluster.receive(3, 1, 2, append(id(1, 1), 0, Few::one(run(2, 2, 1)))).unwrap();
     cluster.persist_all(1);
@@ -86,12 +86,12 @@ fn entries_are_acknowledged_when_they_are_durable() {
     assert_eq!(replies(&mut cluster).pop().unwrap().body, appended(3));
 }
 
-/// The same: an acknowledgement is bound to the write of the entries that it speaks of, not to their indexes: when the write of what
-/// was there before completes, it stays where it is.
+/// The same: an acknowledgement waits for the write of its own entries. An earlier write of other entries at the same
+/// indexes does not release it.
 ///
 /// Mutation: segments-survive-truncation
 #[test]
-fn an_acknowledgement_waits_for_its_own_entries_not_for_their_predecessors() {
+fn acknowledgement_waits_for_the_write_of_replacement_entries() {
     let mut cluster = Cluster::new(3);
     cluster.slow_disks = vec![1];
     cluster.receive(2, 1, 2, append(LogId::ZERO, 0, Few::one(run(2, 1, 8)))).unwrap();
@@ -139,7 +139,7 @@ fn a_leader_counts_itself_when_its_log_is_durable() {
 ///
 /// Mutation: two-writes
 #[test]
-fn what_belongs_together_is_one_write() {
+fn term_truncation_and_entries_are_one_atomic_write() {
     let mut cluster = Cluster::new(3);
     cluster.receive(2, 1, 1, append(LogId::ZERO, 0, Few::one(run(1, 1, 5)))).unwrap();
     let now = cluster.now;

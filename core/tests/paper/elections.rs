@@ -31,7 +31,7 @@ fn a_candidate_votes_for_itself() {
 ///
 /// Mutation: candidate-timer-not-reset
 #[test]
-fn a_candidate_gives_the_others_time_to_answer() {
+fn candidate_resets_its_election_timer() {
     let cluster = candidate(5);
     let (at, reason) = cluster.raft(1).deadline().unwrap();
     assert_eq!(reason, Reason::Election);
@@ -42,7 +42,7 @@ fn a_candidate_gives_the_others_time_to_answer() {
 ///
 /// Mutation: asks-not-all
 #[test]
-fn a_candidate_asks_all_others() {
+fn candidate_requests_votes_from_all_peers() {
     let mut cluster = impatient(5);
     cluster.fire(1);
     assert_eq!(on_wire(&cluster, is_vote), [(1, 2), (1, 3), (1, 4), (1, 5)]);
@@ -53,7 +53,7 @@ fn a_candidate_asks_all_others() {
 ///
 /// Mutation: vote-ignores-voted-for
 #[test]
-fn one_vote_a_term_first_come_first_served_also_after_a_restart() {
+fn grants_one_vote_per_term_across_restarts() {
     let mut cluster = Cluster::new(3);
     let vote = || vote(id(1, 1));
     cluster.receive(2, 1, 3, vote()).unwrap();
@@ -64,11 +64,11 @@ fn one_vote_a_term_first_come_first_served_also_after_a_restart() {
     assert_eq!(granted, [voted(true), voted(false), voted(false)]);
 }
 
-/// Figure 2, RequestVote: "… or candidateId": who asks again, for its answer was lost, is told the same again.
+/// Figure 2, RequestVote: "… or candidateId": a candidate that retries after a lost reply gets the vote again.
 ///
 /// Mutation: repeated-request-refused
 #[test]
-fn a_vote_is_said_again_to_whom_it_was_given() {
+fn grants_a_repeated_request_from_the_same_candidate() {
     let mut cluster = Cluster::new(3);
     for _ in 0..2 {
         cluster.receive(2, 1, 3, vote(id(1, 1))).unwrap();
@@ -77,12 +77,12 @@ fn a_vote_is_said_again_to_whom_it_was_given() {
     }
 }
 
-/// §5.2: "A candidate wins an election if it receives votes from a majority of the servers in the full cluster for the same
-/// term." One that says yes twice is one.
+/// §5.2: "A candidate wins an election if it receives votes from a majority of the servers in the full cluster for the
+/// same term." Duplicate votes count once.
 ///
 /// Mutation: votes-counted-twice
 #[test]
-fn a_majority_of_different_servers_elects() {
+fn election_needs_a_majority_of_distinct_voters() {
     let mut cluster = candidate(5);
     for _ in 0..3 {
         cluster.receive(2, 1, 1, voted(true)).unwrap();
@@ -92,11 +92,11 @@ fn a_majority_of_different_servers_elects() {
     assert_eq!(role(&cluster, 1), RoleKind::Leader);
 }
 
-/// Figure 2, Candidates: "If votes received from majority of servers: become leader": half of them is none.
+/// Figure 2, Candidates: "If votes received from majority of servers: become leader": half is not a majority.
 ///
 /// Mutation: half-is-a-quorum
 #[test]
-fn half_of_the_servers_elect_nobody() {
+fn half_of_the_votes_do_not_win_an_election() {
     let mut cluster = candidate(4);
     cluster.receive(2, 1, 1, voted(true)).unwrap();
     assert_eq!(role(&cluster, 1), RoleKind::Candidate, "two of four");
@@ -108,7 +108,7 @@ fn half_of_the_servers_elect_nobody() {
 ///
 /// Mutation: stale-request-handled
 #[test]
-fn a_vote_of_an_earlier_term_elects_nobody() {
+fn votes_from_an_earlier_term_do_not_count() {
     let mut cluster = candidate(3);
     cluster.fire(1);
     assert_eq!(term(&cluster, 1), 2);
@@ -121,7 +121,7 @@ fn a_vote_of_an_earlier_term_elects_nobody() {
 ///
 /// Mutation: leader-silent-at-first
 #[test]
-fn a_new_leader_says_so_at_once() {
+fn new_leader_sends_heartbeats_immediately() {
     let mut cluster = candidate(3);
     cluster.receive(2, 1, 1, voted(true)).unwrap();
     assert_eq!(on_wire(&cluster, |body| matches!(body, Body::Heartbeat { .. })), [(1, 2), (1, 3)]);
@@ -131,7 +131,7 @@ fn a_new_leader_says_so_at_once() {
 ///
 /// Mutation: heartbeats-too-rare
 #[test]
-fn an_idle_leader_stays_in_office() {
+fn idle_leader_prevents_elections() {
     let mut cluster = led(3);
     let now = term(&cluster, 1);
     cluster.run(20_000_000);
@@ -145,11 +145,11 @@ fn an_idle_leader_stays_in_office() {
     );
 }
 
-/// Figure 2, Leaders: "prevent election timeouts", also of those to whom a busy leader sends nothing else.
+/// Figure 2, Leaders: "prevent election timeouts", even on a follower whose in-flight window is full.
 ///
 /// Mutation: busy-leader-silent
 #[test]
-fn a_busy_leader_is_heard_by_whoever_gets_no_entries() {
+fn busy_leader_sends_heartbeats_to_a_throttled_follower() {
     let mut cluster = led_with(3, |config| config.max_inflight_messages = 2);
     // It can't acknowledge what it was sent, and so isn't sent more.
     cluster.slow_disks = vec![3];
@@ -179,7 +179,7 @@ fn a_candidate_recognises_the_leader_of_its_term() {
 ///
 /// Mutation: stale-request-handled
 #[test]
-fn a_candidate_does_not_give_way_to_a_leader_of_the_past() {
+fn candidate_rejects_a_leader_with_a_stale_term() {
     let mut cluster = candidate(3);
     cluster.fire(1);
     cluster.wire.clear();
@@ -200,12 +200,12 @@ fn a_split_vote_is_followed_by_another_election() {
     assert_eq!(on_wire(&cluster, is_vote), [(1, 2), (1, 3)]);
 }
 
-/// §5.2: "Raft uses randomized election timeouts": from one to two of the configured; "each candidate restarts its
+/// §5.2: "Raft uses randomized election timeouts": one to two times the configured value; "each candidate restarts its
 /// randomized election timeout at the start of an election."
 ///
 /// Mutation: timeout-not-random
 #[test]
-fn election_timeouts_are_random_and_drawn_anew() {
+fn election_timeout_is_randomized_for_each_election() {
     let mut cluster = impatient(3);
     let mut timeouts = Vec::new();
     for _ in 0..20 {
@@ -219,11 +219,11 @@ fn election_timeouts_are_random_and_drawn_anew() {
 }
 
 /// diss. 9.6: "a server that has been partitioned from the cluster is likely to cause a disruption when it regains
-/// connectivity": not if it asks before it campaigns.
+/// connectivity": pre-vote prevents that.
 ///
 /// Mutation: no-pre-vote
 #[test]
-fn a_node_that_returns_disturbs_nobody() {
+fn pre_vote_keeps_a_rejoining_node_from_disrupting_the_leader() {
     let mut cluster = led(3);
     let now = term(&cluster, 1);
     cluster.run_unless(30_000_000, |from, to, _| from.0 == 3 || to.0 == 3);
@@ -238,7 +238,7 @@ fn a_node_that_returns_disturbs_nobody() {
 ///
 /// Mutation: pre-vote-without-a-majority
 #[test]
-fn a_pre_candidate_needs_a_majority_that_is_willing() {
+fn pre_candidate_needs_a_majority_to_increment_its_term() {
     let mut cluster = Cluster::new(5);
     cluster.fire(1);
     assert_eq!((role(&cluster, 1), term(&cluster, 1)), (RoleKind::PreCandidate, 0));
@@ -254,7 +254,7 @@ fn a_pre_candidate_needs_a_majority_that_is_willing() {
 ///
 /// Mutation: pre-vote-for-any-log
 #[test]
-fn nobody_is_willing_to_elect_a_log_that_lacks_something() {
+fn rejects_a_pre_vote_for_an_outdated_log() {
     let mut cluster = follower(3);
     cluster.now = cluster.now.plus(3_000_000);
     for (last, granted) in [(id(2, 4), false), (id(1, 9), false), (id(2, 5), true)] {

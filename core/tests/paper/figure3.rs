@@ -4,8 +4,8 @@ use quorate_core::{Few, LogId, RoleKind};
 
 use crate::{common::*, support::*};
 
-/// Election Safety: "at most one leader can be elected in a given term. §5.2": two that campaign at the same time, and one
-/// that both ask.
+/// Election Safety: "at most one leader can be elected in a given term. §5.2": two candidates in the same term compete
+/// for the third node's vote.
 ///
 /// Mutation: vote-ignores-voted-for
 #[test]
@@ -20,8 +20,8 @@ fn election_safety() {
     assert_eq!(led, [1], "one of them, in term 1");
 }
 
-/// Leader Append-Only: "a leader never overwrites or deletes entries in its log; it only appends new entries. §5.3":
-/// whatever comes in, in its term.
+/// Leader Append-Only: "a leader never overwrites or deletes entries in its log; it only appends new entries. §5.3": no
+/// message of its own term changes its log.
 ///
 /// Mutation: leader-yields-in-its-term
 #[test]
@@ -41,8 +41,8 @@ fn leader_append_only() {
     }
 }
 
-/// Log Matching: "if two logs contain an entry with the same index and term, then the logs are identical in all entries up
-/// through the given index. §5.3": the logs of Figure 7, at every moment while they are brought in line.
+/// Log Matching: "if two logs contain an entry with the same index and term, then the logs are identical in all entries
+/// up through the given index. §5.3": the logs of Figure 7, checked repeatedly while they converge.
 ///
 /// Mutation: prev-term-not-checked
 #[test]
@@ -88,8 +88,8 @@ fn leader_completeness() {
     }
 }
 
-/// State Machine Safety: "if a server has applied a log entry at a given index to its state machine, no other server will ever
-/// apply a different log entry for the same index. §5.4.3": a follower with entries of a leader that is no more.
+/// State Machine Safety: "if a server has applied a log entry at a given index to its state machine, no other server
+/// will ever apply a different log entry for the same index. §5.4.3": a follower with stale entries.
 ///
 /// Mutation: commit-beyond-verified
 #[test]

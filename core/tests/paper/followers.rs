@@ -34,7 +34,7 @@ fn a_follower_answers_candidates_and_leaders() {
 ///
 /// Mutation: follower-waits-for-ever
 #[test]
-fn a_follower_that_hears_nothing_becomes_a_candidate() {
+fn follower_becomes_a_candidate_on_election_timeout() {
     let mut cluster = impatient(3);
     let left = patience(&cluster);
     assert!((1_000_000..2_000_000).contains(&left));
@@ -49,7 +49,7 @@ fn a_follower_that_hears_nothing_becomes_a_candidate() {
 ///
 /// Mutation: leader-does-not-postpone
 #[test]
-fn word_from_the_leader_postpones_a_candidacy() {
+fn messages_from_the_leader_reset_the_election_timer() {
     for said in [heartbeat(3, 1), append(id(2, 5), 3, Few::new()), Body::Commit { commit: i(3) }] {
         let mut cluster = follower(3);
         cluster.now = cluster.now.plus(900_000);
@@ -59,11 +59,11 @@ fn word_from_the_leader_postpones_a_candidacy() {
     }
 }
 
-/// The same, for the first word of a leader that was not known.
+/// The same, for the first message from a leader that the follower did not know.
 ///
 /// Mutation: new-leader-does-not-postpone
 #[test]
-fn the_first_word_from_a_leader_postpones_a_candidacy() {
+fn first_message_from_a_new_leader_resets_the_election_timer() {
     let mut cluster = Cluster::new(3);
     cluster.receive(2, 1, 1, vote(LogId::ZERO)).unwrap();
     let before = patience(&cluster);
@@ -76,7 +76,7 @@ fn the_first_word_from_a_leader_postpones_a_candidacy() {
 ///
 /// Mutation: grant-does-not-postpone
 #[test]
-fn granting_a_vote_postpones_a_candidacy() {
+fn granting_a_vote_resets_the_election_timer() {
     let mut cluster = Cluster::new(3);
     cluster.receive(2, 1, 1, vote(LogId::ZERO)).unwrap();
     cluster.now = cluster.now.plus(500_000);
@@ -86,12 +86,12 @@ fn granting_a_vote_postpones_a_candidacy() {
     assert_eq!(patience(&cluster), before + 500_000);
 }
 
-/// The same: what isn't from the current leader, or isn't granted, postpones nothing: else a node that can't win could keep
-/// from it those who can.
+/// The same: a denied vote or a stale append does not reset the timer. Otherwise a node that cannot win could keep the
+/// others from campaigning.
 ///
 /// Mutation: any-request-postpones
 #[test]
-fn refusing_a_vote_postpones_nothing() {
+fn rejected_requests_do_not_reset_the_election_timer() {
     let mut cluster = follower(3);
     cluster.now = cluster.now.plus(500_000);
     let before = patience(&cluster);
@@ -100,12 +100,11 @@ fn refusing_a_vote_postpones_nothing() {
     assert_eq!(patience(&cluster), before);
 }
 
-/// The same: nor does a later term alone. Else somebody who campaigns again and again, and can't be elected, would keep from it the one
-/// who could be.
+/// The same: nor does a higher term alone. Otherwise a candidate that keeps losing could hold back one that can win.
 ///
 /// Mutation: later-term-postpones
 #[test]
-fn a_later_term_alone_postpones_nothing() {
+fn higher_term_alone_does_not_reset_the_election_timer() {
     let mut cluster = follower(3);
     cluster.now = cluster.now.plus(1_000_000);
     let before = patience(&cluster);

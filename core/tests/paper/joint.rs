@@ -66,7 +66,7 @@ fn led_amidst() -> Cluster {
 ///
 /// Mutation: joint-leader-sends-to-new-only
 #[test]
-fn entries_go_to_the_servers_of_both() {
+fn replicates_to_both_configurations() {
     let mut cluster = led_amidst();
     let appends = on_wire(&cluster, is_append);
     assert_eq!(appends, [(1, 2), (1, 3), (1, 4), (1, 5)]);
@@ -81,7 +81,7 @@ fn entries_go_to_the_servers_of_both() {
 ///
 /// Mutation: outgoing-cannot-lead
 #[test]
-fn a_server_of_either_may_lead() {
+fn server_from_either_configuration_can_lead() {
     for leader in 1..=5 {
         let mut cluster = amidst();
         cluster.now = cluster.now.plus(3_000_000);
@@ -95,7 +95,7 @@ fn a_server_of_either_may_lead() {
 ///
 /// Mutation: elected-by-the-new-alone
 #[test]
-fn an_election_takes_both_majorities() {
+fn election_needs_both_majorities() {
     for (of_one, of_the_other) in [([4, 5], 2), ([4, 5], 3), ([2, 3], 4), ([2, 3], 5)] {
         let mut cluster = amidst();
         cluster.fire(1);
@@ -112,7 +112,7 @@ fn an_election_takes_both_majorities() {
 ///
 /// Mutation: committed-by-the-new-alone
 #[test]
-fn a_commit_takes_both_majorities() {
+fn commit_needs_both_majorities() {
     for (of_one, of_the_other) in [([4, 5], 2), ([2, 3], 4)] {
         let mut cluster = led_amidst();
         for peer in of_one {
@@ -164,11 +164,11 @@ fn a_joint_membership_is_not_left_before_it_is_committed() {
     assert_eq!((cluster.raft(1).commit(), index_of_last(&cluster, 1)), (index, index.next()));
 }
 
-/// The same, where the caller wants to say when: it may be served by a joint membership as long as he likes.
+/// The same, with an explicit transition: the membership stays joint until the caller asks to leave it.
 ///
 /// Mutation: held-joint-left
 #[test]
-fn a_joint_membership_that_is_held_is_left_when_that_is_asked_for() {
+fn explicit_joint_membership_is_left_only_on_request() {
     let mut cluster = before();
     let change = MembershipChange { transition: Transition::Explicit, ..swap() };
     cluster.change(1, 1, change).unwrap();
@@ -180,12 +180,12 @@ fn a_joint_membership_that_is_held_is_left_when_that_is_asked_for() {
     assert!(!cluster.raft(1).membership().is_joint());
 }
 
-/// §6: "If the leader crashes, a new leader may be chosen under either Cold or Cold,new, depending on whether the winning
-/// candidate has received Cold,new": whoever it is brings the change to its end.
+/// §6: "If the leader crashes, a new leader may be chosen under either Cold or Cold,new, depending on whether the
+/// winning candidate has received Cold,new": a leader that has it completes the change.
 ///
 /// Mutation: next-leader-does-not-leave
 #[test]
-fn the_next_leader_brings_a_change_to_its_end() {
+fn next_leader_completes_a_joint_change() {
     let mut cluster = led_amidst();
     cluster.run(1_000_000);
     assert_eq!(cluster.raft(1).membership().voters(), ids(&[1, 4, 5]));
@@ -193,12 +193,12 @@ fn the_next_leader_brings_a_change_to_its_end() {
     assert_eq!(cluster.raft(4).commit(), index_of_last(&cluster, 1));
 }
 
-/// §6: "in the case of the leader not being part of the new configuration … the leader steps down (returns to follower state)
-/// once it has committed the Cnew log entry": it led the joint one to its end.
+/// §6: "in the case of the leader not being part of the new configuration … the leader steps down (returns to follower
+/// state) once it has committed the Cnew log entry": it first completes the joint change.
 ///
 /// Mutation: removed-leader-stays
 #[test]
-fn a_leader_of_the_old_alone_steps_down_at_the_end() {
+fn outgoing_leader_steps_down_after_committing_the_new_membership() {
     let mut cluster = amidst();
     cluster.fire(2);
     cluster.deliver_unless(|_, _, message| message.body == Body::TimeoutNow);
@@ -210,12 +210,12 @@ fn a_leader_of_the_old_alone_steps_down_at_the_end() {
     assert!(!cluster.raft(2).membership().is_joint());
 }
 
-/// diss. 4.3: "Agreement … requires majorities from both the old and new configurations": the agreement that nobody else leads, too,
-/// on which a read rests (6.4).
+/// diss. 4.3: "Agreement … requires majorities from both the old and new configurations": this includes the leadership
+/// check that a read depends on (6.4).
 ///
 /// Mutation: read-by-the-new-alone
 #[test]
-fn a_read_takes_both_majorities() {
+fn read_needs_both_majorities() {
     let mut cluster = joint();
     let now = term(&cluster, 1);
     cluster.step(1, quorate_core::Input::read(quorate_core::Token(9))).unwrap();
@@ -232,11 +232,11 @@ fn a_read_takes_both_majorities() {
     assert!(matches!(outcome(&mut cluster, 1, 9), Some(Outcome::Read { .. })));
 }
 
-/// The same where a follower asks: with the leader it is a majority of nodes 1, 4 and 5, and none of nodes 1 to 3.
+/// The same for a follower read: node 4 and the leader are a majority of nodes 1, 4 and 5, but not of nodes 1 to 3.
 ///
 /// Mutation: question-by-the-new-alone
 #[test]
-fn a_question_takes_both_majorities() {
+fn follower_read_needs_both_majorities() {
     let mut cluster = joint();
     let heartbeats = |_, _, message: &quorate_core::Message| matches!(message.body, Body::Heartbeat { .. });
     cluster.step(4, quorate_core::Input::read(quorate_core::Token(9))).unwrap();

@@ -25,7 +25,7 @@ fn lease_until(cluster: &Cluster) -> Option<Instant> {
 ///
 /// Mutation: no-lease
 #[test]
-fn a_leader_with_a_lease_asks_nobody() {
+fn lease_read_sends_no_messages() {
     let mut cluster = leased(3);
     let index = cluster.raft(1).commit();
     assert_eq!(read(&mut cluster, 1), Some(Outcome::Read { index }));
@@ -65,7 +65,7 @@ fn a_lease_is_shorter_by_the_drift() {
 ///
 /// Mutation: one-answer-confirms
 #[test]
-fn a_lease_takes_answers_from_a_majority() {
+fn lease_renewal_needs_a_majority() {
     let mut cluster = leased(5);
     let before = lease_until(&cluster);
     cluster.fire(1);
@@ -76,11 +76,11 @@ fn a_lease_takes_answers_from_a_majority() {
     assert!(lease_until(&cluster) > before);
 }
 
-/// The same: when it is over, it is over: then a round is needed.
+/// The same: once the lease has expired, a read needs a round of heartbeats.
 ///
 /// Mutation: lease-never-ends
 #[test]
-fn a_lease_ends() {
+fn expired_lease_falls_back_to_a_heartbeat_round() {
     let mut cluster = leased(3);
     let end = lease_until(&cluster).unwrap();
     cluster.now = Instant(end.0 - 1);
@@ -104,12 +104,12 @@ fn no_lease_before_the_terms_first_commit() {
     assert_eq!(read(&mut cluster, 1), None);
 }
 
-/// diss. 6.4.1: a leader "would need to expire its lease before transferring leadership": and for the rest of its term, for what
-/// was said can't be unsaid.
+/// diss. 6.4.1: a leader "would need to expire its lease before transferring leadership": it stays expired for the rest
+/// of the term, because a TimeoutNow cannot be recalled.
 ///
 /// Mutation: lease-while-handing-over
 #[test]
-fn who_hands_over_has_no_lease_any_more() {
+fn leadership_transfer_revokes_the_lease() {
     let mut cluster = leased(3);
     cluster.step(1, Input::TransferLeadership { token: Token(1), to: Some(NodeId(2)) }).unwrap();
     assert_eq!(on_wire(&cluster, |body| *body == Body::TimeoutNow), [(1, 2)]);
@@ -121,12 +121,12 @@ fn who_hands_over_has_no_lease_any_more() {
     assert_eq!((role(&cluster, 1), lease_until(&cluster)), (RoleKind::Leader, None));
 }
 
-/// The lease rests on voters that keep their votes back for an election timeout after they have heard the leader: "followers
-/// shouldn't time out before then". One that has restarted doesn't know when that was.
+/// The lease relies on voters withholding their votes for an election timeout after hearing from the leader: "followers
+/// shouldn't time out before then". A restarted voter does not know when that was.
 ///
 /// Mutation: restarted-voter-votes
 #[test]
-fn a_restarted_voter_keeps_its_vote_back() {
+fn restarted_voter_withholds_its_vote_for_an_election_timeout() {
     let mut cluster = leased(3);
     let now = term(&cluster, 1);
     cluster.restart(2);

@@ -42,7 +42,7 @@ fn with_learners() -> Cluster {
 ///
 /// Mutation: membership-in-force-late
 #[test]
-fn a_new_membership_is_in_force_as_soon_as_the_leader_has_it() {
+fn leader_uses_a_membership_as_soon_as_it_is_appended() {
     let mut cluster = led(3);
     cluster.change(1, 1, change(&[ChangeOp::AddVoter(NodeId(4))])).unwrap();
     let index = index_of_last(&cluster, 1);
@@ -53,11 +53,11 @@ fn a_new_membership_is_in_force_as_soon_as_the_leader_has_it() {
     assert!(cluster.raft(1).commit() >= index, "three of four");
 }
 
-/// The same, for followers: the election that they would hold is one of the new membership.
+/// The same, for followers: they campaign under the new membership.
 ///
 /// Mutation: membership-in-force-late
 #[test]
-fn a_new_membership_is_in_force_as_soon_as_a_follower_has_it() {
+fn follower_uses_a_membership_as_soon_as_it_is_appended() {
     let mut cluster = follower(3);
     cluster.receive(2, 1, 2, append(id(2, 5), 3, entry(2, 6, &voters(&[1, 2, 3])))).unwrap();
     cluster.receive(2, 1, 2, append(id(2, 6), 3, entry(2, 7, &voters(&[1, 2, 3, 4])))).unwrap();
@@ -72,7 +72,7 @@ fn a_new_membership_is_in_force_as_soon_as_a_follower_has_it() {
 ///
 /// Mutation: no-rollback
 #[test]
-fn a_membership_that_is_truncated_is_no_longer_in_force() {
+fn truncation_restores_the_previous_membership() {
     let mut cluster = follower(3);
     cluster.receive(2, 1, 2, append(id(2, 5), 3, entry(2, 6, &voters(&[1, 2, 3, 4])))).unwrap();
     assert_eq!(cluster.raft(1).membership().voters().len(), 4);
@@ -117,7 +117,7 @@ fn no_change_before_the_terms_first_commit() {
 ///
 /// Mutation: two-voters-in-one-step
 #[test]
-fn one_server_in_one_step_and_more_by_joint_consensus() {
+fn only_multi_server_changes_use_joint_consensus() {
     let from = voters(&[1, 2, 3]);
     for op in [ChangeOp::AddVoter(NodeId(4)), ChangeOp::Remove(NodeId(3)), ChangeOp::Demote(NodeId(3))] {
         assert!(!from.change(&change(&[op])).unwrap().is_joint(), "{op:?}");
@@ -153,7 +153,7 @@ fn a_change_is_complete_when_it_is_committed() {
 ///
 /// Mutation: appends-from-members-only
 #[test]
-fn a_leader_from_outside_is_followed() {
+fn accepts_appends_from_a_leader_outside_the_membership() {
     let mut cluster = Cluster::new(3);
     cluster.receive(9, 1, 2, append(LogId::ZERO, 0, entry(2, 1, &voters(&[1, 9])))).unwrap();
     assert_eq!((cluster.raft(1).leader(), cluster.raft(1).last()), (Some(NodeId(9)), id(2, 1)));
@@ -165,7 +165,7 @@ fn a_leader_from_outside_is_followed() {
 ///
 /// Mutation: votes-for-members-only
 #[test]
-fn a_candidate_from_outside_gets_a_vote() {
+fn grants_a_vote_to_a_candidate_outside_the_membership() {
     let mut cluster = follower(3);
     cluster.now = cluster.now.plus(3_000_000);
     let question = Body::PreVote { id: RequestId::default(), last: id(2, 6) };
@@ -185,7 +185,7 @@ fn a_candidate_from_outside_gets_a_vote() {
 ///
 /// Mutation: learners-count
 #[test]
-fn learners_get_the_log_and_commit_nothing() {
+fn learners_replicate_but_do_not_count_towards_commit() {
     let mut cluster = with_learners();
     let before = cluster.raft(1).commit();
     cluster.propose(1, 7, b"x").unwrap();
@@ -213,7 +213,7 @@ fn learners_are_not_asked_for_votes() {
     assert_eq!(role(&cluster, 2), RoleKind::Candidate, "nor does what they say count");
 }
 
-/// The same: "non-voting members" campaign for nothing.
+/// The same: "non-voting members" never campaign.
 ///
 /// Mutation: learner-campaigns
 #[test]
@@ -242,7 +242,7 @@ fn promoted(cluster: &Cluster) -> bool {
 ///
 /// Mutation: slow-round-promotes
 #[test]
-fn a_learner_joins_after_a_round_that_was_short_enough() {
+fn learner_is_promoted_after_a_fast_catch_up_round() {
     let mut cluster = joining();
     let now = term(&cluster, 1);
     cluster.receive(4, 1, now, appended(1)).unwrap();
@@ -260,7 +260,7 @@ fn a_learner_joins_after_a_round_that_was_short_enough() {
 ///
 /// Mutation: round-ends-early
 #[test]
-fn a_round_ends_with_all_that_was_there_at_its_start() {
+fn catch_up_round_covers_the_log_as_of_its_start() {
     let mut cluster = joining();
     let now = term(&cluster, 1);
     for token in 2..=4 {
@@ -281,7 +281,7 @@ fn a_round_ends_with_all_that_was_there_at_its_start() {
 ///
 /// Mutation: removed-leader-stays
 #[test]
-fn a_removed_leader_steps_down_when_that_is_committed() {
+fn removed_leader_steps_down_once_its_removal_commits() {
     let mut cluster = led(3);
     cluster.change(1, 1, change(&[ChangeOp::Remove(NodeId(1))])).unwrap();
     assert_eq!(role(&cluster, 1), RoleKind::Leader);
@@ -309,12 +309,12 @@ fn a_removed_leader_does_not_count_itself() {
     assert!(cluster.raft(1).commit() >= index);
 }
 
-/// §6, diss. 4.2.2: "at this point … one of the servers in Cnew will be elected": the leader has one of them begin, so that
-/// nobody waits for a timeout.
+/// §6, diss. 4.2.2: "at this point … one of the servers in Cnew will be elected": the leader sends TimeoutNow to one of
+/// them, so the cluster need not wait for a timeout.
 ///
 /// Mutation: removed-leader-tells-nobody
 #[test]
-fn a_removed_leader_leaves_somebody_in_charge() {
+fn removed_leader_transfers_leadership() {
     let mut cluster = led(3);
     cluster.change(1, 1, change(&[ChangeOp::Remove(NodeId(1))])).unwrap();
     cluster.deliver();
@@ -327,7 +327,7 @@ fn a_removed_leader_leaves_somebody_in_charge() {
 ///
 /// Mutation: leaving-server-gives-up
 #[test]
-fn a_server_that_is_to_leave_is_needed_until_that_is_committed() {
+fn removed_server_campaigns_until_its_removal_commits() {
     let mut cluster = led(2);
     cluster.change(1, 1, change(&[ChangeOp::Remove(NodeId(1))])).unwrap();
     cluster.wire.clear();
@@ -346,7 +346,7 @@ fn a_server_that_is_to_leave_is_needed_until_that_is_committed() {
 ///
 /// Mutation: leaving-server-counts-its-vote
 #[test]
-fn a_server_that_is_to_leave_does_not_count_its_own_vote() {
+fn removed_server_does_not_count_its_own_vote() {
     let mut cluster = impatient(4);
     cluster.elect(1);
     cluster.change(1, 1, change(&[ChangeOp::Remove(NodeId(1))])).unwrap();

@@ -19,7 +19,7 @@ fn round_of(message: &Message) -> u64 {
 ///
 /// Mutation: no-noop
 #[test]
-fn a_term_begins_with_a_blank_entry() {
+fn new_leader_appends_a_no_op_entry() {
     let mut cluster = impatient(3);
     start_with(&mut cluster, 1, 1, &[(1, 2)]);
     cluster.fire(1);
@@ -54,7 +54,7 @@ fn a_read_waits_for_the_terms_first_commit() {
 ///
 /// Mutation: read-index-zero
 #[test]
-fn a_read_sees_what_was_committed_when_it_came() {
+fn read_index_is_the_commit_index_on_arrival() {
     let mut cluster = led(3);
     cluster.propose(1, 1, b"x").unwrap();
     cluster.deliver();
@@ -65,12 +65,12 @@ fn a_read_sees_what_was_committed_when_it_came() {
     assert_eq!(outcome(&mut cluster, 1, 2), Some(Outcome::Read { index }));
 }
 
-/// diss. 6.4: "3. The leader needs to make sure it has not been superseded by a newer leader of which it is unaware. It issues
-/// a new round of heartbeats": what it sent before the read came proves nothing.
+/// diss. 6.4: "3. The leader needs to make sure it has not been superseded by a newer leader of which it is unaware. It
+/// issues a new round of heartbeats": a round sent before the read arrived does not count.
 ///
 /// Mutation: read-without-a-round-of-its-own
 #[test]
-fn a_read_takes_a_round_that_begins_after_it() {
+fn read_needs_a_heartbeat_round_started_after_it() {
     let mut cluster = led(3);
     cluster.fire(1);
     let under_way = cluster.wire.iter().map(|(_, _, message)| round_of(message)).max().unwrap();
@@ -87,7 +87,7 @@ fn a_read_takes_a_round_that_begins_after_it() {
 ///
 /// Mutation: read-without-a-round-of-its-own
 #[test]
-fn a_leader_that_was_deposed_serves_no_read() {
+fn deposed_leader_serves_no_read() {
     let mut cluster = led(3);
     cluster.now = cluster.now.plus(2_000_000);
     // Node 1 was paused, and nobody reaches it.
@@ -104,7 +104,7 @@ fn a_leader_that_was_deposed_serves_no_read() {
 ///
 /// Mutation: one-answer-confirms
 #[test]
-fn a_read_takes_answers_from_a_majority() {
+fn read_needs_heartbeat_replies_from_a_majority() {
     let mut cluster = led(5);
     let now = term(&cluster, 1);
     read(&mut cluster, 1, 1);
@@ -178,23 +178,23 @@ fn a_follower_asks_the_leader_and_waits_for_its_own_state_machine() {
     assert_eq!(cluster.node(2).applied, [b"x"]);
 }
 
-/// Differs from the same: a question that comes from a follower is worth its acknowledgment, and with the leader's own word that is a majority
-/// of three.
+/// A deviation from the same: the follower's request counts as its acknowledgment, so together with the leader it is a
+/// majority of three.
 ///
 /// Mutation: a-round-for-a-question
 #[test]
-fn a_question_takes_no_round_if_it_comes_from_a_majority() {
+fn follower_read_skips_the_round_if_follower_and_leader_are_a_quorum() {
     let mut cluster = led(3);
     read(&mut cluster, 2, 7);
     cluster.deliver_unless(|_, _, message| round_of(message) > 0);
     assert_eq!(outcome(&mut cluster, 2, 7), Some(Outcome::Read { index: i(1) }));
 }
 
-/// The same, of five: "… and waits for their acknowledgments from a majority of the cluster."
+/// The same, with five nodes: "… and waits for their acknowledgments from a majority of the cluster."
 ///
 /// Mutation: any-question-confirms-itself
 #[test]
-fn a_question_that_comes_from_less_takes_one() {
+fn follower_read_needs_a_round_in_a_cluster_of_five() {
     let mut cluster = led(5);
     read(&mut cluster, 2, 7);
     cluster.deliver_unless(|_, _, message| round_of(message) > 0);

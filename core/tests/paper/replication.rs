@@ -22,7 +22,7 @@ fn new_leader(parts: &[(u64, u64)]) -> Cluster {
 ///
 /// Mutation: prev-term-not-checked
 #[test]
-fn entries_after_an_unknown_one_are_refused() {
+fn rejects_an_append_whose_previous_entry_does_not_match() {
     for prev in [id(4, 9), id(3, 4), id(1, 4)] {
         let mut cluster = Cluster::new(3);
         start_with(&mut cluster, 1, 2, &[(1, 2), (2, 3)]);
@@ -33,13 +33,13 @@ fn entries_after_an_unknown_one_are_refused() {
     }
 }
 
-/// §5.3: "when rejecting an AppendEntries request, the follower can include the term of the conflicting entry and the first
-/// index it stores for that term … the leader can decrement nextIndex to bypass all of the conflicting entries in that
-/// term." Here with the last that both could have.
+/// §5.3: "when rejecting an AppendEntries request, the follower can include the term of the conflicting entry and the
+/// first index it stores for that term … the leader can decrement nextIndex to bypass all of the conflicting entries in
+/// that term." Here the hint is the last entry that could match.
 ///
 /// Mutation: hint-ignores-terms
 #[test]
-fn a_refusal_skips_a_whole_term() {
+fn conflict_hint_skips_a_whole_term() {
     let mut cluster = Cluster::new(3);
     start_with(&mut cluster, 1, 3, &[(1, 2), (2, 3)]);
     for (prev, common) in [
@@ -81,7 +81,7 @@ fn only_a_conflict_truncates() {
     assert_eq!(replies(&mut cluster)[0].body, appended(2), "only what it verified");
 }
 
-/// §5.5: "Raft RPCs are idempotent": who crashes after it has done what an RPC asks, and before it has answered, does it again.
+/// §5.5: "Raft RPCs are idempotent": a server that crashes before replying receives the same RPC again.
 ///
 /// Mutation: old-append-truncates
 #[test]
@@ -100,7 +100,7 @@ fn a_repeated_append_changes_nothing() {
 ///
 /// Mutation: only-the-first-run
 #[test]
-fn what_is_new_is_appended() {
+fn appends_entries_not_already_in_the_log() {
     let mut cluster = Cluster::new(3);
     cluster.receive(2, 1, 3, append(LogId::ZERO, 0, Few::one(run(1, 1, 3)))).unwrap();
     let entries = Few::from(vec![run(1, 2, 3), run(2, 5, 1), run(3, 6, 2)]);
@@ -169,7 +169,7 @@ fn a_command_is_answered_when_it_is_applied() {
 ///
 /// Mutation: match-not-updated
 #[test]
-fn an_acknowledgement_moves_match_and_next() {
+fn acknowledgement_advances_match_and_next_index() {
     let mut cluster = new_leader(&[(4, 5)]);
     cluster.receive(3, 1, 5, appended(5)).unwrap();
     let three = progress(&cluster, 1, 3);
@@ -182,7 +182,7 @@ fn an_acknowledgement_moves_match_and_next() {
 ///
 /// Mutation: no-backing-off
 #[test]
-fn a_refused_leader_goes_back_and_tries_again() {
+fn leader_decrements_next_index_and_retries_after_a_conflict() {
     let mut cluster = new_leader(&[(1, 2), (2, 1), (4, 2)]);
     let probe = bodies_to(&mut cluster, 2).into_iter().find(is_append).unwrap();
     assert!(matches!(probe, Body::Append { prev, .. } if prev == id(4, 5)));
@@ -200,7 +200,7 @@ fn a_refused_leader_goes_back_and_tries_again() {
 ///
 /// Mutation: no-backing-off
 #[test]
-fn every_log_of_figure_7_is_brought_in_line() {
+fn logs_of_figure_7_converge_to_the_leaders() {
     let mut cluster = figure_7();
     cluster.elect(1);
     cluster.propose(1, 1, b"x").unwrap();
@@ -221,7 +221,7 @@ fn every_log_of_figure_7_is_brought_in_line() {
 ///
 /// Mutation: lost-appends-forgotten
 #[test]
-fn what_gets_lost_is_sent_again() {
+fn lost_appends_are_retried() {
     let mut cluster = led(3);
     cluster.propose(1, 1, b"x").unwrap();
     cluster.deliver_unless(|_, to, message| to.0 == 3 && is_append(&message.body));
@@ -236,7 +236,7 @@ fn what_gets_lost_is_sent_again() {
 ///
 /// Mutation: needs-everyone
 #[test]
-fn a_majority_commits_without_the_slow() {
+fn majority_commits_without_slow_followers() {
     let mut cluster = led(5);
     let before = cluster.raft(1).commit();
     cluster.propose(1, 1, b"x").unwrap();
@@ -251,7 +251,7 @@ fn a_majority_commits_without_the_slow() {
 ///
 /// Mutation: half-is-a-quorum
 #[test]
-fn half_of_the_servers_commit_nothing() {
+fn half_of_the_servers_cannot_commit() {
     let mut cluster = led(4);
     let before = cluster.raft(1).commit();
     cluster.propose(1, 1, b"x").unwrap();
@@ -264,7 +264,7 @@ fn half_of_the_servers_commit_nothing() {
 ///
 /// Mutation: append-says-nothing-of-commit
 #[test]
-fn appends_tell_what_is_committed() {
+fn appends_carry_the_commit_index() {
     let mut cluster = led(3);
     let commit = cluster.raft(1).commit();
     cluster.propose(1, 1, b"x").unwrap();
@@ -277,7 +277,7 @@ fn appends_tell_what_is_committed() {
 ///
 /// Mutation: heartbeat-says-nothing-of-commit
 #[test]
-fn heartbeats_tell_what_is_committed() {
+fn heartbeats_carry_the_commit_index() {
     let mut cluster = led(3);
     cluster.propose(1, 1, b"x").unwrap();
     let commits = |_, _, message: &quorate_core::Message| matches!(message.body, Body::Commit { .. });
@@ -302,11 +302,11 @@ fn appends_are_pipelined() {
     assert_eq!(sent, [end + 1, end + 2, end + 3]);
 }
 
-/// diss. 10.2.2, batching: what is proposed before the leader is asked what to do travels in one append.
+/// diss. 10.2.2, batching: proposals made between two polls are sent in one append.
 ///
 /// Mutation: proposals-not-sent
 #[test]
-fn what_is_proposed_together_travels_together() {
+fn proposals_are_batched_into_one_append() {
     let mut cluster = led(3);
     let end = index_of_last(&cluster, 1).0;
     let now = cluster.now;

@@ -25,7 +25,7 @@ fn the_later_last_term_is_more_up_to_date() {
 ///
 /// Mutation: last-term-only
 #[test]
-fn of_the_same_last_term_the_longer_log_is_more_up_to_date() {
+fn longer_log_is_more_up_to_date_if_last_terms_are_equal() {
     assert_eq!(votes_for(id(2, 6)), voted(true));
     assert_eq!(votes_for(id(2, 4)), voted(false));
 }
@@ -35,7 +35,7 @@ fn of_the_same_last_term_the_longer_log_is_more_up_to_date() {
 ///
 /// Mutation: no-up-to-date-check
 #[test]
-fn a_voter_denies_its_vote_to_a_log_that_lacks_something() {
+fn voter_rejects_a_candidate_with_an_outdated_log() {
     assert_eq!(votes_for(id(2, 5)), voted(true));
     for last in [id(2, 4), id(1, 5), LogId::ZERO] {
         assert_eq!(votes_for(last), voted(false), "{last}");
@@ -46,7 +46,7 @@ fn a_voter_denies_its_vote_to_a_log_that_lacks_something() {
 ///
 /// Mutation: vote-hides-the-log
 #[test]
-fn a_candidate_says_how_far_its_log_goes() {
+fn vote_request_carries_the_last_log_entry() {
     let mut cluster = impatient(3);
     start_with(&mut cluster, 1, 2, &[(1, 2), (2, 3)]);
     cluster.fire(1);

@@ -33,7 +33,7 @@ fn compacted() -> Cluster {
 ///
 /// Mutation: compacts-unapplied
 #[test]
-fn a_snapshot_covers_no_more_than_what_is_applied() {
+fn snapshot_covers_only_applied_entries() {
     let mut cluster = follower(3);
     let refused = cluster.step(1, quorate_core::Input::Compact { snapshot: i(4), keep: 0 });
     assert!(matches!(refused, Err(Rejected::BadSnapshot { .. })), "{refused:?}");
@@ -46,7 +46,7 @@ fn a_snapshot_covers_no_more_than_what_is_applied() {
 ///
 /// Mutation: nothing-deleted
 #[test]
-fn what_a_snapshot_includes_may_be_deleted() {
+fn compaction_deletes_only_entries_covered_by_the_snapshot() {
     let mut cluster = follower(3);
     cluster.compact(1, 0);
     let disk = cluster.node(1).disk.clone();
@@ -74,7 +74,7 @@ fn the_entry_after_a_snapshot_is_checked_against_it() {
 ///
 /// Mutation: present-membership
 #[test]
-fn a_snapshot_has_the_membership_of_its_time() {
+fn snapshot_has_the_membership_as_of_its_last_entry() {
     let mut cluster = led(3);
     cluster.propose(1, 1, b"x").unwrap();
     cluster.deliver();
@@ -145,7 +145,7 @@ fn a_snapshot_of_a_stale_term_is_not_installed() {
 ///
 /// Mutation: old-snapshot-installed
 #[test]
-fn a_snapshot_of_what_is_committed_is_not_installed() {
+fn snapshot_below_the_commit_index_is_not_installed() {
     let mut cluster = follower(5);
     cluster.compact(1, 0);
     cluster.receive(2, 1, 2, install(id(2, 3), voters(&[1, 2, 3]))).unwrap();
@@ -204,7 +204,7 @@ fn the_state_machine_is_reset_to_the_snapshot() {
 ///
 /// Mutation: membership-not-loaded
 #[test]
-fn the_snapshots_membership_is_in_force() {
+fn installing_a_snapshot_adopts_its_membership() {
     let mut cluster = follower(1);
     cluster.receive(2, 1, 3, install(id(3, 9), voters(&[1, 2, 4, 5, 6]))).unwrap();
     assert_eq!(cluster.raft(1).membership(), &voters(&[1, 2, 4, 5, 6]));

@@ -9,7 +9,7 @@ use crate::{common::*, support::*};
 ///
 /// Mutation: entries-of-the-term-before
 #[test]
-fn entries_are_numbered_from_1_and_of_the_term_in_which_the_leader_got_them() {
+fn entries_start_at_index_1_and_carry_the_leaders_term() {
     let mut cluster = led(3);
     let first = term(&cluster, 1);
     assert_eq!(terms_of(&cluster, 1), [first]);
@@ -62,7 +62,7 @@ fn entries_are_applied_in_order_and_once() {
 ///
 /// Mutation: applied-before-committed
 #[test]
-fn what_is_committed_is_applied_and_nothing_else() {
+fn applies_only_committed_entries() {
     let mut cluster = follower(1);
     assert_eq!(cluster.node(1).applied, [[1]]);
     cluster.receive(2, 1, 2, heartbeat(4, 1)).unwrap();
@@ -74,7 +74,7 @@ fn what_is_committed_is_applied_and_nothing_else() {
 ///
 /// Mutation: next-from-the-beginning
 #[test]
-fn a_new_leader_sends_from_its_end_on() {
+fn next_index_starts_after_the_leaders_last_entry() {
     let mut cluster = impatient(3);
     start_with(&mut cluster, 1, 3, &[(1, 2), (3, 3)]);
     cluster.fire(1);
@@ -92,7 +92,7 @@ fn a_new_leader_sends_from_its_end_on() {
 ///
 /// Mutation: match-assumed
 #[test]
-fn a_new_leader_knows_nothing_of_the_others() {
+fn match_index_starts_at_zero() {
     let mut cluster = impatient(3);
     start_with(&mut cluster, 1, 3, &[(1, 2), (3, 3)]);
     cluster.fire(1);
@@ -100,11 +100,11 @@ fn a_new_leader_knows_nothing_of_the_others() {
     assert_eq!((progress(&cluster, 1, 2).match_index, progress(&cluster, 1, 3).match_index), (i(0), i(0)));
 }
 
-/// The same: "increases monotonically": an acknowledgement that comes late says nothing new.
+/// The same: "increases monotonically": a delayed acknowledgement is ignored.
 ///
 /// Mutation: match-goes-back
 #[test]
-fn what_a_server_is_known_to_have_never_shrinks() {
+fn match_index_never_decreases() {
     let mut cluster = led(3);
     for token in 1..=3 {
         cluster.propose(1, token, b"x").unwrap();

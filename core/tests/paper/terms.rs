@@ -8,7 +8,7 @@ use crate::{common::*, support::*};
 ///
 /// Mutation: later-term-not-taken
 #[test]
-fn a_smaller_term_is_updated() {
+fn adopts_a_higher_term() {
     let mut cluster = Cluster::new(3);
     cluster.receive(2, 1, 7, append(id(0, 0), 0, Few::new())).unwrap();
     assert_eq!(cluster.raft(1).term(), Term(7));
@@ -30,11 +30,11 @@ fn an_outdated_leader_or_candidate_reverts_to_follower() {
 }
 
 /// Figure 2, All Servers: "If RPC request or response contains term T > currentTerm: set currentTerm = T, convert to
-/// follower": with every kind of message that is about its author's term.
+/// follower": checked for requests and responses that carry the sender's term.
 ///
 /// Mutation: only-followers-take-a-later-term
 #[test]
-fn every_request_and_response_of_a_later_term_makes_a_follower() {
+fn any_message_with_a_higher_term_converts_to_follower() {
     let requests = [append(LogId::ZERO, 0, Few::new()), heartbeat(0, 1), Body::Commit { commit: i(0) }];
     let responses = [
         voted(true),
@@ -69,7 +69,7 @@ fn an_append_of_a_stale_term_is_rejected() {
 ///
 /// Mutation: stale-leader-unanswered
 #[test]
-fn a_stale_leader_hears_of_the_later_term() {
+fn reply_to_a_stale_leader_carries_the_current_term() {
     let mut cluster = Cluster::new(3);
     cluster.receive(2, 1, 7, append(LogId::ZERO, 0, Few::new())).unwrap();
     for stale in [append(LogId::ZERO, 0, Few::new()), heartbeat(0, 3)] {
@@ -83,7 +83,7 @@ fn a_stale_leader_hears_of_the_later_term() {
 ///
 /// Mutation: stale-vote-granted
 #[test]
-fn a_vote_of_a_stale_term_is_refused_with_the_own() {
+fn stale_vote_request_is_rejected_with_the_current_term() {
     let mut cluster = Cluster::new(3);
     cluster.receive(2, 1, 7, append(LogId::ZERO, 0, Few::new())).unwrap();
     cluster.wire.clear();
@@ -121,7 +121,7 @@ fn a_new_term_begins_without_a_vote() {
     assert_eq!(cluster.node(1).disk.hard_state, HardState { term: Term(4), vote: None });
 }
 
-/// §5.2: "When servers start up, they begin as followers": also who led before.
+/// §5.2: "When servers start up, they begin as followers": even a former leader.
 ///
 /// Mutation: starts-as-candidate
 #[test]

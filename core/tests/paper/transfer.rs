@@ -25,7 +25,7 @@ const fn is_timeout_now(body: &Body) -> bool {
 ///
 /// Mutation: proposals-while-transferring
 #[test]
-fn a_leader_that_hands_over_takes_no_requests() {
+fn leader_rejects_proposals_during_a_transfer() {
     let mut cluster = waiting();
     assert_eq!(cluster.propose(1, 2, b"y"), Err(Rejected::Transferring { to: NodeId(2) }));
 }
@@ -46,8 +46,8 @@ fn the_target_is_brought_up_to_date_first() {
     assert_eq!(on_wire(&cluster, is_timeout_now), [(1, 2)]);
 }
 
-/// diss. 3.10: "3. … This request has the same effect as the target server's election timer firing: the target server starts a
-/// new election (incrementing its term and becoming a candidate)": it asks nobody whether that would disturb.
+/// diss. 3.10: "3. … This request has the same effect as the target server's election timer firing: the target server
+/// starts a new election (incrementing its term and becoming a candidate)": it skips pre-vote.
 ///
 /// Mutation: asks-first
 #[test]
@@ -65,7 +65,7 @@ fn the_target_campaigns_at_once() {
 ///
 /// Mutation: no-permission
 #[test]
-fn the_target_is_elected_although_all_hear_the_leader() {
+fn transfer_target_is_elected_despite_a_live_leader() {
     let mut cluster = led(3);
     let now = term(&cluster, 1);
     transfer(&mut cluster, 2).unwrap();
@@ -80,7 +80,7 @@ fn the_target_is_elected_although_all_hear_the_leader() {
 ///
 /// Mutation: transfer-never-aborted
 #[test]
-fn a_transfer_is_given_up_after_an_election_timeout() {
+fn transfer_is_aborted_after_an_election_timeout() {
     let mut cluster = waiting();
     let now = term(&cluster, 1);
     cluster.now = cluster.now.plus(900_000);
@@ -97,7 +97,7 @@ fn a_transfer_is_given_up_after_an_election_timeout() {
 ///
 /// Mutation: transfer-to-a-learner
 #[test]
-fn leadership_goes_to_voters_only() {
+fn transfer_target_must_be_another_voter() {
     let mut cluster = led(3);
     cluster.change(1, 1, MembershipChange::new(vec![ChangeOp::AddLearner(NodeId(4))])).unwrap();
     cluster.deliver();

@@ -46,10 +46,10 @@ fn an_etcd_page_whose_count_is_damaged_to_zero_is_refused() {
     assert!(!quorate_coord::fuzz::etcd(&bytes));
 }
 
-/// Nodes of this release and of those before it are in one cluster while it is upgraded. **If this fails, they don't understand each other**: a message
-/// that is written otherwise needs another version on the wire.
+/// Releases share a cluster during a rolling upgrade. **If this fails, they cannot understand each other**: a change of
+/// encoding needs a new wire version.
 #[test]
-fn messages_are_written_as_they_always_were() {
+fn wire_encoding_matches_the_committed_corpus() {
     for (name, written) in examples::messages() {
         let committed = fs::read(corpus("wire").join(&name)).unwrap();
         assert_eq!(written, committed, "{name}");

@@ -62,9 +62,9 @@ proptest! {
     }
 }
 
-/// The corpus has been chosen to meet everything: every kind of input and action is recorded and replayed at least once.
+/// The corpus covers every kind of input and action, so each is recorded and replayed at least once.
 #[test]
-fn so_do_the_runs_of_the_corpus() {
+fn corpus_runs_replay_to_the_same_actions() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus/core");
     let mut met = BTreeSet::new();
     for file in fs::read_dir(dir).unwrap() {
@@ -126,7 +126,7 @@ const EXPECTED: &[&str] = &[
 ];
 
 #[test]
-fn a_recorded_batch_is_looked_through_before_it_is_believed() {
+fn deserializing_a_batch_validates_it() {
     let parse = |block: &[u8]| {
         serde_json::from_value::<quorate_core::Batch>(serde_json::json!(block)).map(|batch| batch.count())
     };

@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_comes_before_any_comes_again() {
+    fn draws_every_fault_kind_before_repeating_one() {
         let mut bag = Bag::new(7);
         let [least, most] = [4, 9].map(Duration::from_secs);
         let kinds = Kind::value_variants();

@@ -142,7 +142,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_span_counts_what_ends_in_it() {
+    fn span_counts_the_operations_that_end_in_it() {
         let ops: Vec<Op> = (0..200).map(|n| read(n * 10, n * 10 + if n % 50 == 7 { 9 } else { 2 })).collect();
         let all = span(&ops, Duration::ZERO, Duration::from_secs(2));
         assert_eq!((all.per_second, all.p50_ms, all.p99_ms), (100.0, 2.0, 9.0));
@@ -150,7 +150,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn recovery_is_when_there_is_enough_again() {
+    fn recovery_time_ends_when_throughput_returns() {
         // Nothing from 1 s to 2.2 s.
         let ops: Vec<Op> =
             (0..400).filter(|n| !(100..220).contains(n)).map(|n| read(n * 10, n * 10)).collect();

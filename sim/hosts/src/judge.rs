@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_be_is_let_pass() {
+    fn accepts_a_linearizable_history() {
         let cas = |expected, value| Request::Cas { expected, value };
         let ops = [
             put(1, 0, 10, 0, 2),
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_is_told() {
+    fn reports_non_linearizable_histories() {
         for (what, ops) in [
             ("a lost write", vec![put(1, 0, 10, 0, 2), get(20, 30, 0, 2)]),
             ("a stale read", vec![put(1, 0, 10, 0, 2), put(2, 20, 30, 1, 3), get(40, 50, 1, 3)]),
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn revisions_are_held_against_each_other_over_all_keys() {
+    fn checks_revision_order_across_keys() {
         let mut other = get(20, 30, 0, 1);
         other.key = 4;
         let violations = judge(&[put(1, 0, 10, 0, 2), other]).violations;

@@ -23,7 +23,7 @@ static TURN: Mutex<()> = Mutex::new(());
 
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn partitions_delay_loss_and_signals_leave_no_client_with_a_wrong_answer() {
+fn history_is_linearizable_under_network_and_process_faults() {
     let args = ["nemesis", "--seconds", "14", "--least", "1500", "--most", "2500", "--calm", "700"];
     let Some(found) = run(&args) else { return };
     assert!(found["fault_seconds"].as_f64().unwrap() >= 14.0);
@@ -49,7 +49,7 @@ fn partitions_delay_loss_and_signals_leave_no_client_with_a_wrong_answer() {
 
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn five_nodes_too() {
+fn five_node_history_is_linearizable_under_faults() {
     let args =
         ["nemesis", "--nodes", "5", "--seconds", "4", "--least", "1500", "--most", "2000", "--calm", "700"];
     let Some(found) = run(&args) else { return };
@@ -66,7 +66,7 @@ fn false_reports_of_a_dead_leader_cause_no_election() {
 }
 
 #[test]
-fn a_rolling_restart_fails_no_request_but_those_that_can_be_sent_again() {
+fn rolling_restart_causes_only_retriable_errors() {
     let Some(found) = run(&["rolling", "--rounds", "1"]) else { return };
     assert_eq!(found["restarts"], 3);
     assert!(found["not_retriable"].as_array().unwrap().is_empty(), "{found}");
@@ -75,7 +75,7 @@ fn a_rolling_restart_fails_no_request_but_those_that_can_be_sent_again() {
 
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn more_than_can_be_done_is_refused_as_overload_and_deposes_nobody() {
+fn overload_is_shed_without_an_election() {
     // Small values: it is not the bound on bytes that refuses them.
     let args = ["overload", "--seconds", "10", "--times", "4", "--find", "4", "--value-size", "128"];
     let Some(found) = run(&args) else { return };
@@ -84,7 +84,7 @@ fn more_than_can_be_done_is_refused_as_overload_and_deposes_nobody() {
 
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn a_snapshot_on_its_way_causes_no_election_and_no_wrong_answer() {
+fn snapshot_transfer_causes_no_election_or_wrong_reply() {
     let Some(found) = run(&["snapshot", "--mib", "24", "--runs", "1"]) else { return };
     assert_eq!(found["flights"].as_array().unwrap().len(), 1, "{found}");
     assert_eq!(found["compared"]["elections"], 0, "{found}");
@@ -105,7 +105,7 @@ fn a_slow_node_causes_no_election_and_no_wrong_answer() {
 
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn a_disk_is_as_slow_as_it_is_told_to_be() {
+fn injected_disk_delay_raises_latency() {
     // Without that, the runs with a slow disk would show nothing.
     let Some(found) = run(&["slow", "--what", "every-disk", "--runs", "1", "--millis", "2000"]) else {
         return;

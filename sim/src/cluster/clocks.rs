@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_jump_is_what_no_drift_explains() {
+    fn counts_only_clock_jumps_beyond_the_drift_bound() {
         let mut clocks = Clocks::new(100_000);
         for (now, shown, jumped) in [
             (1_000_000, 7_000_000, 0),

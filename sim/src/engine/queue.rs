@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comes_out_by_time_then_in_the_order_planned() {
+    fn pops_by_time_then_insertion_order() {
         let mut queue = Queue::new();
         for (at, event) in [(5, 'c'), (3, 'a'), (5, 'd'), (3, 'b'), (9, 'e')] {
             queue.push(at, event);

@@ -622,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_shows_what_it_was_asked_to_wait_for() {
+    fn when_returns_the_first_time_a_drifting_clock_reaches_an_instant() {
         for drift in [-100_000, -7, 0, 7, 100_000] {
             let clock = Clock { offset: 12_340, drift, jump: 5 };
             for instant in [0, 12_345, 12_346, 1_000_000, 77_777_777] {

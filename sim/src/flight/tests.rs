@@ -136,7 +136,7 @@ fn violated(segments: &[Notes]) -> FlightViolation {
 }
 
 #[test]
-fn onlookers_see_a_flight_as_they_see_a_run() {
+fn replay_emits_the_same_observations_as_a_simulation() {
     let segments = recorded();
     let (result, seen) = flown(&segments);
     let report = result.unwrap();
@@ -147,9 +147,9 @@ fn onlookers_see_a_flight_as_they_see_a_run() {
     assert_eq!((of("Stepped"), of("Durable"), of("Applied")), (report.nodes[0].steps, 4, 3), "{seen:?}");
 }
 
-/// Whatever was under way there: its vote, its writes, a proposal.
+/// A segment may begin with a vote, a write or a proposal in flight.
 #[test]
-fn a_flight_may_begin_with_any_segment_and_end_with_any() {
+fn replays_any_range_of_segments() {
     let segments = recorded();
     for first in 0..segments.len() {
         let report = flown(&segments[first..]).0.unwrap_or_else(|error| panic!("from {first}: {error}"));
@@ -170,9 +170,9 @@ fn a_flight_may_begin_with_any_segment_and_end_with_any() {
     }
 }
 
-/// Not even when each segment alone is what it says.
+/// Each segment is valid on its own.
 #[test]
-fn a_core_that_is_not_the_one_to_which_the_steps_have_led_is_found() {
+fn detects_a_checkpoint_that_differs_from_the_replayed_state() {
     let mut segments = recorded();
     let mut raft = Raft::new(Config::new(NodeId(1)), fresh(), Instant(50)).unwrap();
     raft.step(Instant(71), Input::Tick).unwrap();
@@ -191,7 +191,7 @@ fn a_core_that_is_not_the_one_to_which_the_steps_have_led_is_found() {
 }
 
 #[test]
-fn a_second_life_begins_where_the_first_one_ended() {
+fn restart_must_recover_the_state_of_the_previous_incarnation() {
     let followed_by = |first: &[Notes], start: &Notes| [first, std::slice::from_ref(start)].concat();
     let right = again(&|_| {});
     let forgot = again(&|recovered| recovered.last.0 = 1);
@@ -227,7 +227,7 @@ fn again(change: &dyn Fn(&mut Recovered)) -> Notes {
 }
 
 #[test]
-fn what_a_recording_says_that_cannot_be_is_refused_by_note() {
+fn malformed_recording_error_names_the_note() {
     let segments = recorded();
     let other = {
         let mut head = head(1, 0, 0);
@@ -258,10 +258,10 @@ fn what_a_recording_says_that_cannot_be_is_refused_by_note() {
     }
 }
 
-/// As a killed process leaves it: wherever the file ends, what is there replays, and a part of a chunk is no
-/// error. In the middle of a life it is one.
+/// A killed process can leave its last segment cut anywhere, even within a chunk, and the rest still replays. A cut in
+/// an earlier segment of the same incarnation is an error.
 #[test]
-fn a_recording_may_be_cut_off_anywhere_but_not_in_the_middle() {
+fn only_the_last_segment_may_be_truncated() {
     let segments = recorded();
     let (dir, files) = write(&segments, 1);
     let last = files.last().unwrap();

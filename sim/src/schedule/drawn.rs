@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_found_can_be_done_again_and_made_shorter() {
+    fn fuzzed_failure_replays_and_shrinks() {
         let load = |_client: usize, _random: &mut Random| ClientOp::Write("more".into());
         let service = Service::new(SERVICE, load, Forgetful::default);
         let custom = Custom { service: Some(service), ..Custom::default() };

@@ -88,7 +88,7 @@ fn event(action: &'static str, message: &Value) -> Event {
 }
 
 #[test]
-fn one_vote_a_term() {
+fn allows_one_vote_per_term() {
     let grant = event("Grant", &vote(id(2, 3)));
     allowed(node(), grant.clone(), |node| node.vote = 2);
     let voted = Node { vote: 3, ..node() };
@@ -96,14 +96,14 @@ fn one_vote_a_term() {
 }
 
 #[test]
-fn no_vote_for_a_log_that_lacks_something() {
+fn forbids_a_vote_for_an_outdated_log() {
     for last in [id(1, 9), id(2, 2)] {
         refused("UpToDate", node(), event("Grant", &vote(last)), |node| node.vote = 2);
     }
 }
 
 #[test]
-fn nothing_is_heard_that_was_not_said() {
+fn forbids_receiving_a_message_that_was_never_sent() {
     let grant = event("Grant", &vote(id(2, 3)));
     let Err(Broken(_, what)) = verdict(node(), &grant, false, |node| node.vote = 2) else {
         panic!("allowed")
@@ -112,7 +112,7 @@ fn nothing_is_heard_that_was_not_said() {
 }
 
 #[test]
-fn a_vote_is_durable_before_it_is_told() {
+fn vote_must_be_durable_before_the_reply() {
     let granted = Body::VoteReply { granted: true, commit: LogId::ZERO };
     let reply = event("SendVoteReply", &message(1, 2, 3, granted));
     let mut voted = node();
@@ -127,7 +127,7 @@ fn a_vote_is_durable_before_it_is_told() {
 }
 
 #[test]
-fn a_candidacy_is_durable_before_it_is_told_and_its_log_too() {
+fn vote_and_log_must_be_durable_before_requesting_votes() {
     let asks = |last| message(1, 2, 3, Body::Vote { last, commit: id(1, 1), transfer: false });
     let request = event("SendVote", &asks(id(2, 3)));
     allowed(of_role(RoleKind::Candidate), request.clone(), |_| {});
@@ -141,7 +141,7 @@ fn a_candidacy_is_durable_before_it_is_told_and_its_log_too() {
 }
 
 #[test]
-fn its_own_vote_counts_when_it_is_durable() {
+fn own_vote_counts_only_when_durable() {
     let count = Event::new("CountOwnVote", 1);
     let mut early = of_role(RoleKind::Candidate);
     early.disk.term = 2;
@@ -149,7 +149,7 @@ fn its_own_vote_counts_when_it_is_durable() {
 }
 
 #[test]
-fn a_quorum_elects() {
+fn becoming_leader_needs_a_quorum() {
     let with =
         |votes: &[u64]| Node { votes: votes.iter().copied().collect(), ..of_role(RoleKind::Candidate) };
     let lead = || Event::new("BecomeLeader", 1);
@@ -174,7 +174,7 @@ fn an_entry_of_an_earlier_term_is_not_committed_by_counting() {
 }
 
 #[test]
-fn a_leader_counts_what_is_durable() {
+fn commit_counts_only_durable_entries() {
     let commit = || Event::new("AdvanceCommit", 1).at(4);
     refused("IsQuorum", leader([0, 3, 3]), commit(), |node| node.commit = 4);
     let mut early = leader([0, 4, 0]);
@@ -197,7 +197,7 @@ fn a_joint_membership_needs_both_halves() {
 }
 
 #[test]
-fn memberships_change_one_at_a_time_and_not_at_once() {
+fn membership_change_needs_a_commit_in_term_and_none_pending() {
     let next = Membership::of_voters([NodeId(1), NodeId(2)]);
     let change = |membership: &Membership| Event {
         members: Some(membership_value(membership)),
@@ -218,7 +218,7 @@ fn memberships_change_one_at_a_time_and_not_at_once() {
 }
 
 #[test]
-fn an_append_builds_on_what_is_there() {
+fn append_needs_a_matching_previous_entry() {
     let append_entry = |prev| event("AppendEntry", &append(prev, 0, Some(3)));
     let takes = |node: &mut Node| node.log.push(&Entry { term: 3, hash: 0, membership: None });
     allowed(node(), append_entry(id(2, 3)), takes);
@@ -229,14 +229,14 @@ fn an_append_builds_on_what_is_there() {
 }
 
 #[test]
-fn a_follower_commits_what_it_has_verified() {
+fn follower_commits_only_verified_entries() {
     let accept = || event("Accept", &append(id(1, 1), 9, Some(1)));
     allowed(node(), accept(), |node| (node.commit, node.agreed) = (2, 2));
     refused("commit' =", node(), accept(), |node| (node.commit, node.agreed) = (3, 2));
 }
 
 #[test]
-fn what_is_committed_or_agrees_is_not_truncated() {
+fn forbids_truncating_committed_or_matching_entries() {
     let truncate = |prev, term, index| Event { index, ..event("Truncate", &append(prev, 0, Some(term))) };
     allowed(node(), truncate(id(1, 2), 3, 3), |node| node.log.truncate(3));
     refused("Carries(m, n) #", node(), truncate(id(1, 2), 2, 3), |node| node.log.truncate(3));
@@ -245,7 +245,7 @@ fn what_is_committed_or_agrees_is_not_truncated() {
 }
 
 #[test]
-fn an_acknowledgement_is_durable_and_the_leaders_log() {
+fn acknowledged_entries_must_be_durable_and_match_the_leader() {
     let says = |up_to| event("SendAppended", &message(1, 2, 3, Body::Appended { up_to: Index(up_to) }));
     let agrees = |agreed| Node { agreed, ..node() };
     allowed(agrees(3), says(3), |_| {});
@@ -260,7 +260,7 @@ fn an_acknowledgement_is_durable_and_the_leaders_log() {
 }
 
 #[test]
-fn a_leader_sends_what_it_has() {
+fn leader_sends_only_entries_from_its_log() {
     let sends = |prev, term| {
         let entries = Few::one(Run::noop(Term(term), Index(4)));
         event("SendAppend", &message(1, 2, 3, Body::Append { prev, commit: Index(1), entries }))
@@ -273,7 +273,7 @@ fn a_leader_sends_what_it_has() {
 }
 
 #[test]
-fn a_crash_leaves_what_the_disk_holds() {
+fn restart_recovers_only_durable_state() {
     let mut before = node();
     before.term = 5;
     let restart = || Event::new("Restart", 1).at(0);

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_name_is_known() {
+    fn every_listed_name_resolves_to_a_service() {
         for name in Service::NAMES {
             let service = Service::named(name).unwrap();
             assert_eq!(service.name, *name);

@@ -234,12 +234,12 @@ mod tests {
     const LOAD: CoordLoad = CoordLoad { keys: 5, reads: 0.3 };
 
     #[test]
-    fn holds() {
+    fn coord_satisfies_the_machine_contract() {
         holds_as_a_machine(Coord::default, &LOAD);
     }
 
     #[test]
-    fn is_restored_within_sessions() {
+    fn snapshot_round_trips_through_sessions() {
         let mut one = Sessions::new(Coord::default(), 2);
         one.apply(&entry(1, &Session::Open.encode()));
         for (sequence, command) in (1..).zip(commands(&LOAD, 1, 50)) {
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_load_does_something_of_everything() {
+    fn workload_produces_every_kind_of_reply() {
         let mut coord = Coord::default();
         let mut kinds = [0; 6];
         for entry in commands(&LOAD, 1, 2000) {

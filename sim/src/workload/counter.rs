@@ -74,14 +74,14 @@ mod tests {
     use quorate_core::StateMachine as _;
 
     #[test]
-    fn adds_up() {
+    fn adds_per_key_and_wraps_on_overflow() {
         let mut counters = Counters::default();
         let mut ask = |key, n| total(&counters.apply(&entry(1, &add(key, n)))).unwrap();
         assert_eq!((ask(0, 2), ask(1, 3), ask(0, 4), ask(0, u64::MAX)), (2, 3, 6, 5));
     }
 
     #[test]
-    fn holds() {
+    fn counters_satisfy_the_machine_contract() {
         holds_as_a_machine(Counters::default, &CounterLoad { keys: 5, reads: 0.3 });
     }
 }

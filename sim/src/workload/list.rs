@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn holds() {
+    fn lists_satisfy_the_machine_contract() {
         holds_as_a_machine(Lists::default, &ListLoad { keys: 5, reads: 0.3 });
     }
 }

@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_can_only_be_cloned_is_restored_from_its_clone() {
+    fn clone_only_machine_is_restored_from_its_clone() {
         let machines = machines(Sum::default);
         let mut one = machines();
         assert_eq!(one.apply(&entry(1, b"abc")), 3_u64.to_le_bytes()[..]);
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_come_to_differ_if_tidying_changes_the_state() {
+    fn replicas_diverge_if_tidying_changes_the_state() {
         let (mut one, mut other) = (replica(Sum(100)), replica(Sum(0)));
         one.apply(&entry(1, b"a"));
         other.restore(&one.snapshot()).unwrap();
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_of_something_else_is_refused_and_changes_nothing() {
+    fn invalid_snapshot_is_rejected_and_changes_nothing() {
         let mut one = replica(Sum(7));
         let before = one.digest();
         let error = one.restore(&State::new(&b"\x07"[..])).unwrap_err();

@@ -160,7 +160,7 @@ mod tests {
     use quorate_core::StateMachine as _;
 
     #[test]
-    fn answers_with_what_was_there() {
+    fn replies_with_the_previous_value() {
         let mut registers = Registers::default();
         let mut ask =
             |change: Change| Changed::decode(&registers.apply(&entry(1, &change.encode(3)))).unwrap();
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn holds() {
+    fn registers_satisfy_the_machine_contract() {
         holds_as_a_machine(Registers::default, &RegisterLoad { keys: 5, reads: 0.3 });
     }
 }

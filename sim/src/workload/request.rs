@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_come_back_as_they_were() {
+    fn requests_round_trip() {
         let command = Bytes::from_static(b"command");
         let command = Request::Command { session: 1, sequence: 2, acknowledged: 3, command };
         for request in [Request::Open, command] {
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_come_back_as_they_were() {
+    fn answers_round_trip() {
         let answers = [
             Answer::Done(Bytes::from_static(b"reply")),
             Answer::Done(Bytes::new()),

@@ -12,7 +12,7 @@ fn twenty_seeds_of_coord_are_clean() {
 
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn leases_end_in_time_locks_are_held_by_one_and_watches_miss_nothing() {
+fn leases_expire_locks_are_exclusive_and_watches_miss_nothing() {
     let profiles = [Profile::Everything, Profile::Network, Profile::Disk, Profile::Clock];
     let mut counts = quorate_sim::Counts::default();
     for profile in profiles {

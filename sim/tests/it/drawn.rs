@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_sim::{Schedule, workload::Random};
 
 #[test]
-fn whatever_is_chosen_nothing_is_violated_and_much_is_met() {
+fn random_schedules_pass_and_cover_the_main_paths() {
     let mut met = BTreeMap::<&str, u64>::new();
     for seed in 0..400 {
         let mut random = Random::new(seed);

@@ -32,7 +32,7 @@ fn a_violation() -> (Options, Violation, String) {
 }
 
 #[test]
-fn a_page_needs_nothing_from_elsewhere() {
+fn page_is_self_contained() {
     let (_, page) = run_pictured(&short(5));
     for foreign in ["http:", "https:", "src=", "href=", "url(", "@import", "import(", "fetch(", "XMLHttp"] {
         assert!(!page.contains(foreign), "the page has {foreign:?}");
@@ -43,7 +43,7 @@ fn a_page_needs_nothing_from_elsewhere() {
 }
 
 #[test]
-fn it_shows_what_has_happened_and_changes_nothing() {
+fn page_shows_every_step_without_changing_the_run() {
     let options = short(5);
     let (report, page) = run_pictured(&options);
     let report = report.unwrap();
@@ -66,7 +66,7 @@ fn it_shows_what_has_happened_and_changes_nothing() {
 }
 
 #[test]
-fn the_last_events_are_the_ones_it_keeps() {
+fn page_keeps_the_most_recent_events() {
     let (_, whole) = run_pictured(&short(5));
     let (_, part) = run_pictured_within(&short(5), 300);
     let (whole, part) = (data(&whole), data(&part));

@@ -31,7 +31,7 @@ fn regression_seeds_pass() {
 }
 
 #[test]
-fn the_coordination_store_runs_on_it() {
+fn coord_workload_passes_on_the_real_stack() {
     let options = Options { workload: Some("coord".to_owned()), ..short(0) };
     let summary = Stack::Real.run_seeds(0..2, &options, 1, || true, |_| {});
     assert_eq!(summary.violation, None);

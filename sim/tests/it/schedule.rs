@@ -18,7 +18,7 @@ fn written(schedule: &Schedule) -> Vec<u8> {
 }
 
 #[test]
-fn what_failed_is_done_again_to_the_bit_also_from_a_file() {
+fn failure_replays_exactly_from_a_schedule_file() {
     let schedule = failing(Profile::Lies);
     let read = Schedule::read(written(&schedule).as_slice()).unwrap();
     assert_eq!(read, schedule);
@@ -41,7 +41,7 @@ fn a_schedule_without_operations_replays_despite_a_reworded_violation() {
 }
 
 #[test]
-fn a_run_becomes_a_few_steps_that_break_the_same() {
+fn shrinking_yields_a_minimal_schedule_with_the_same_violation() {
     let schedule = failing(Profile::Stale);
     let mut told = 0;
     let shrunk = schedule.shrink(4000, &mut |progress| {
@@ -83,7 +83,7 @@ fn a_saved_violation_keeps_its_invariant() {
 
 /// Each schedule exposes the bug that it is named after. The real core must pass them all.
 #[test]
-fn schedules_that_were_kept_stay_clean() {
+fn regression_schedules_pass() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/schedules");
     let mut count = 0;
     for entry in fs::read_dir(folder).unwrap() {
@@ -98,7 +98,7 @@ fn schedules_that_were_kept_stay_clean() {
 }
 
 #[test]
-fn what_is_no_schedule_is_refused_with_the_line() {
+fn rejects_malformed_schedules_with_the_line_number() {
     let text = String::from_utf8(written(&failing(Profile::Lies))).unwrap();
     let read = |text: &str| Schedule::read(text.as_bytes());
     assert!(matches!(read(""), Err(ScheduleError::NoSchedule)));
@@ -114,9 +114,9 @@ fn what_is_no_schedule_is_refused_with_the_line() {
     assert!(matches!(read(&impossible), Err(ScheduleError::Setup(_))));
 }
 
-/// Any part of a list is a run of its own: nothing in it may upset the laboratory.
+/// Shrinking removes arbitrary operations, so the simulator must accept any subset.
 #[test]
-fn any_part_of_a_schedule_can_be_done() {
+fn any_subset_of_a_schedule_replays() {
     let text = String::from_utf8(written(&failing(Profile::Lies))).unwrap();
     let (header, ops) = text.split_once('\n').unwrap();
     for keep in [2, 3, 5, 7] {

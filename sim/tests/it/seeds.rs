@@ -26,7 +26,7 @@ fn all(profile: Profile, seeds: std::ops::Range<u64>) -> Summary {
 }
 
 #[test]
-fn forty_seeds_of_everything_are_clean_and_meet_every_fault() {
+fn forty_seeds_pass_and_exercise_every_fault() {
     let summary = all(Profile::Everything, 200..240);
     assert_eq!(summary.runs, 40);
     for count in Count::ALL.iter().filter(|count| count.is_expected_in(Profile::Everything)) {
@@ -51,7 +51,7 @@ fn the_other_profiles_are_clean() {
 /// Excess clock drift and disks that lose acknowledged writes must be detected as violations.
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn what_no_core_survives_is_noticed() {
+fn detects_violations_under_faults_outside_the_model() {
     for (profile, expected) in [(Profile::Drift, "R2"), (Profile::Lies, "D3"), (Profile::Stale, "D3")] {
         for first in [0, 1000] {
             let options = Options { profile, ..Options::new(0) };
@@ -62,7 +62,7 @@ fn what_no_core_survives_is_noticed() {
 }
 
 #[test]
-fn seeds_that_found_something_stay_clean() {
+fn model_regression_seeds_pass() {
     for (seed, profile) in REGRESSIONS {
         if let Err(violation) = run(&Options { profile: *profile, ..Options::new(*seed) }) {
             panic!("{violation}");
@@ -71,7 +71,7 @@ fn seeds_that_found_something_stay_clean() {
 }
 
 #[test]
-fn the_same_seed_is_the_same_run_on_any_number_of_threads() {
+fn digest_does_not_depend_on_the_thread_count() {
     let digest = |jobs| run_seeds(100..120, &Options::new(0), jobs, || true, |_| {}).digest;
     let one = digest(1);
     assert_ne!(one, 0);
@@ -83,7 +83,7 @@ fn the_same_seed_is_the_same_run_on_any_number_of_threads() {
 }
 
 #[test]
-fn a_trace_tells_of_the_run_and_changes_nothing() {
+fn trace_lists_every_step_without_changing_the_run() {
     let options = Options { duration: Some(3_000_000), ..Options::new(5) };
     let (report, trace) = run_traced(&options, Trace::Lines(Vec::new()));
     let Trace::Lines(lines) = trace else { panic!("lines were asked for") };

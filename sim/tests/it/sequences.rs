@@ -31,7 +31,7 @@ const EXPECTED: [u64; 10] = [
 ];
 
 #[test]
-fn a_thousand_sequences_of_commands_lead_where_they_always_did() {
+fn command_sequences_produce_stable_hashes() {
     let mut met = BTreeMap::new();
     let found: [u64; 10] = std::array::from_fn(|hundred| {
         let mut all = Hash::default();

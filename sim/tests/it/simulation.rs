@@ -68,7 +68,7 @@ fn conserved() -> impl FnMut(&Completed) -> Result<(), String> + Send {
 }
 
 #[test]
-fn a_machine_that_is_right_passes() {
+fn correct_machine_passes() {
     let simulation = Simulation::builder()
         .machine(Bank::<false>::default)
         .workload(transfers)
@@ -80,7 +80,7 @@ fn a_machine_that_is_right_passes() {
 }
 
 #[test]
-fn a_checker_of_the_users_finds_what_only_it_can_know() {
+fn user_checker_finds_an_application_bug() {
     let simulation = Simulation::builder()
         .machine(Bank::<true>::default)
         .workload(transfers)
@@ -100,7 +100,7 @@ fn a_checker_of_the_users_finds_what_only_it_can_know() {
 }
 
 #[test]
-fn what_is_planned_happens_and_nothing_else_if_nothing_else_is_to() {
+fn calm_profile_injects_only_the_requested_faults() {
     let simulation = Simulation::builder()
         .machine(Bank::<false>::default)
         .workload(transfers)

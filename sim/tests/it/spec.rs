@@ -8,10 +8,10 @@ use quorate_sim::{
 };
 use serde_json::Value;
 
-/// What the command line does for 200 seeds. Every action of the specification is taken somewhere.
+/// A shorter version of the command-line check. Every action of the specification must occur.
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn seeds_of_all_profiles_are_allowed() {
+fn all_profiles_conform_to_the_specification() {
     let mut taken = BTreeSet::new();
     for (profile, seeds) in [
         (Profile::Everything, 0..40),
@@ -30,11 +30,11 @@ fn seeds_of_all_profiles_are_allowed() {
     assert_eq!(taken.len(), 35, "{taken:?}");
 }
 
-/// The quick way shows the specification one node and one message, and asks for one action. Shown everything,
-/// and asked for any, it says the same.
+/// The fast check evaluates one action on one node and one message. Evaluating all of `Next` on the whole state must
+/// agree with it.
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn the_whole_of_next_allows_the_same() {
+fn full_next_relation_agrees_with_the_fast_check() {
     for seed in [3, 4, 7] {
         if let Err(violation) = hold(&Options::new(seed), 600, true) {
             panic!("{violation}");
@@ -50,7 +50,7 @@ fn export(options: &Options, most: u64) -> Vec<Value> {
 }
 
 #[test]
-fn an_export_says_what_it_is_and_every_line_is_a_step() {
+fn export_has_a_header_and_one_line_per_step() {
     let lines = export(&Options::new(7), 800);
     let (header, steps) = lines.split_first().unwrap();
     assert_eq!(header["format"], "quorate-steps");
@@ -90,7 +90,7 @@ fn check_messages(before: &Value, after: &Value) {
     }
 }
 
-/// A short calm run to its end: all agree.
+/// At the end of a short fault-free run, every node has committed the same log.
 #[test]
 fn the_last_line_agrees_with_the_run() {
     let options =

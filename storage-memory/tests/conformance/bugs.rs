@@ -50,7 +50,7 @@ fn verdict(bug: Option<Bug>, name: &str) -> Option<String> {
 
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn every_bug_is_caught_by_the_check_that_is_there_for_it() {
+fn every_planted_bug_is_caught_by_its_check() {
     // What is expected here need not be read by anyone.
     let before = panic::take_hook();
     panic::set_hook(Box::new(|_| {}));

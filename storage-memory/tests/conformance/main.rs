@@ -28,7 +28,7 @@ fn a_journal_conforms() {
 /// Seeds that the suite itself does not use: a few, or as many as `QUORATE_SEEDS` says, after a change of the suite.
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn a_journal_holds_for_other_seeds() {
+fn journal_conforms_with_other_seeds() {
     let seeds: u64 = std::env::var("QUORATE_SEEDS").map_or(2, |seeds| seeds.parse().expect("a number"));
     let (many, some) = (100..100 + seeds, 100..100 + seeds.div_ceil(4));
     println!("{}", conformance::crash_points(&Journals(None), many.clone(), 40));
@@ -40,7 +40,7 @@ fn a_journal_holds_for_other_seeds() {
 }
 
 #[test]
-fn a_store_in_memory_conforms_as_far_as_it_goes() {
+fn memory_store_passes_the_fault_free_checks() {
     let memory = Closures::new(
         |groups| {
             let add = |store: MemoryStore, (group, membership)| store.with_group(group, membership);

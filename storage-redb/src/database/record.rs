@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_or_a_cut_is_noticed_in_every_record() {
+    fn detects_bit_flips_and_truncation_in_every_record() {
         let state = State {
             commit: 9,
             incarnation: Incarnation(2),
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_at_anothers_place_is_noticed() {
+    fn detects_a_record_stored_under_the_wrong_key() {
         let run = Run::commands(Term(2), Index(5), &[b"x"]).unwrap();
         let value = encoded(&run);
         assert!(decode_run(GROUP, Index(6), &value).is_err());
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_is_told_apart_from_damage() {
+    fn unknown_version_is_distinguished_from_damage() {
         let mut value = encoded(&Run::noop(Term(2), Index(5)));
         value[0] = 2;
         assert!(matches!(check_run(GROUP, Index(5), &value), Err(RecordError::Version(2))));

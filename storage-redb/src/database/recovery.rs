@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_leads_from_its_base_to_its_end_without_a_hole_and_without_an_earlier_term() {
+    fn scan_rejects_gaps_decreasing_terms_and_a_wrong_end() {
         let runs = [(2, 4, 3), (2, 7, 1), (3, 8, 2)];
         assert_eq!(scanned(&runs, id(1, 3), id(3, 9)), Ok(vec![(4, 2), (8, 3)]));
         assert_eq!(scanned(&[], id(1, 3), id(1, 3)), Ok(vec![]));
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_ends_where_its_newest_run_does_or_its_state_says() {
+    fn log_end_comes_from_the_newer_of_last_run_and_state_record() {
         let state = |commit, last| State {
             commit,
             incarnation: Incarnation(1),

@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_opened_is_not_missing() {
+    fn open_errors_are_not_reported_as_missing_files() {
         let dir = tempfile::tempdir().unwrap();
         let files = FsDirectory::new(dir.path());
         assert!(files.open("a").unwrap().is_none() && files.open_read_only("a").unwrap().is_none());

@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn that_a_group_was_removed_is_read_back() {
+    fn watermark_round_trips_a_removed_group() {
         let medium = medium();
         let facts = vec![fact(1), Fact::removed(GroupId(2)), fact(3)];
         write_watermark(&medium, Slot(0), 1, facts.clone().into_iter()).unwrap();
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_is_read_back_and_every_flipped_bit_of_it_is_noticed() {
+    fn identity_round_trips_and_detects_every_bit_flip() {
         let medium = medium();
         assert!(matches!(read_identity(&medium, "file"), Ok(IdentityPage::Blank)));
         let identity = Identity { cluster: 0xABCD << 100, node: NodeId(7) };
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newer_whole_watermark_counts() {
+    fn newest_intact_watermark_wins() {
         let medium = medium();
         assert_eq!(read_watermark(&medium).unwrap(), None);
         let facts = |n: u64| (0..n).map(fact).collect::<Vec<_>>();
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn more_groups_than_fit_are_left_out() {
+    fn watermark_omits_groups_beyond_its_capacity() {
         let medium = medium();
         let facts: Vec<Fact> = (0..MAX_FACTS as u64 + 9).map(fact).collect();
         write_watermark(&medium, Slot(1), 5, facts.clone().into_iter()).unwrap();

@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_log_rests_on_stays() {
+    fn retains_snapshots_that_the_log_depends_on() {
         use Origin::{Received, Taken};
         assert_eq!(goes(0, &[], 2), []);
         assert_eq!(goes(5, &[(5, Received)], 1), []);
@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_ones_go_once_nothing_rests_on_them() {
+    fn deletes_damaged_snapshots_once_superseded() {
         let gone = |base, damaged: &[u64]| {
             let mut group = group(base, &[2, 3, 5, 9].map(|index| (index, Origin::Taken)));
             for ((index, _), found) in &mut group.published {

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_read_back_and_others_are_left_alone() {
+    fn names_round_trip_and_foreign_names_do_not_parse() {
         for stage in [Stage::Taking, Stage::Receiving, Stage::Published] {
             let last = LogId::new(Term(0x1F), Index(1 << 40));
             let name = Name { group: GroupId(18), last, stage };

@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_is_as_new_as_its_watermark_in_each_group() {
+    fn detects_a_database_behind_its_watermark() {
         let groups = BTreeMap::from([(GroupId(1), group(5, 2)), (GroupId(2), group(7, 1))]);
         let facts = |one: Group, two: Group| vec![one.fact(GroupId(1)), two.fact(GroupId(2))];
         let removed = BTreeSet::from([GroupId(4)]);

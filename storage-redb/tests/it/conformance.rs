@@ -16,7 +16,7 @@ fn without_a_journal() -> Redb {
 }
 
 #[test]
-fn it_keeps_the_contract() {
+fn satisfies_the_store_contract() {
     for (name, check) in conformance::checks() {
         println!("{name}");
         check(&usual());
@@ -32,10 +32,10 @@ fn acknowledged_writes_survive_a_crash() {
     assert!(report.points >= 3_000, "{report}");
 }
 
-/// At least 20,000 crash points: every write, resize, sync, rename and removal, with each kind of what a crash leaves.
+/// At least 20,000 crash points: every write, resize, sync, rename and removal, with each kind of crash.
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn whatever_a_crash_leaves_what_was_acknowledged_is_there() {
+fn acknowledged_writes_survive_20000_crash_points() {
     let report = conformance::crash_points(&usual(), 0..13, 30);
     println!("{report}");
     assert!(report.points >= 20_000, "{report}");
@@ -43,14 +43,14 @@ fn whatever_a_crash_leaves_what_was_acknowledged_is_there() {
 
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn with_other_seeds_if_asked_for() {
+fn acknowledged_writes_survive_crashes_with_other_seeds() {
     let seeds: u64 = std::env::var("QUORATE_SEEDS").map_or(1, |seeds| seeds.parse().expect("a number"));
     println!("{}", conformance::crash_points(&usual(), 100..100 + seeds, 40));
 }
 
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn without_a_journal_too() {
+fn survives_crashes_and_io_errors_without_a_journal() {
     let report = conformance::crash_points(&without_a_journal(), 200..202, 20);
     println!("{report}");
     assert!(report.points >= 2_000, "{report}");
@@ -58,14 +58,14 @@ fn without_a_journal_too() {
 }
 
 #[test]
-fn with_two_phases_too() {
+fn survives_crashes_with_two_phase_commit() {
     let report = conformance::crash_points(&Redb(Options::default().two_phase(true)), 100..102, 20);
     println!("{report}");
     assert!(report.points >= 2_000, "{report}");
 }
 
 #[test]
-fn a_snapshot_is_there_whole_or_not_at_all() {
+fn snapshots_are_atomic_across_crashes() {
     let report = conformance::snapshot_crash_points(&Redb(Options::default().keep_snapshots(1)), 0..3, 12);
     println!("{report}");
     assert!(report.points >= 2_000, "{report}");
@@ -73,28 +73,28 @@ fn a_snapshot_is_there_whole_or_not_at_all() {
 
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn a_group_is_there_whole_or_not_at_all_and_never_again() {
+fn group_creation_and_removal_are_atomic_across_crashes() {
     let report = conformance::group_crash_points(&usual(), 0..5, 14);
     println!("{report}");
     assert!(report.points >= 4_000, "{report}");
 }
 
 #[test]
-fn where_groups_come_and_go_nothing_acknowledged_is_lost_after_an_error_either() {
+fn io_errors_during_group_changes_lose_no_acknowledged_write() {
     println!("{}", conformance::group_io_errors(&usual(), 0..2, 8));
 }
 
 #[test]
-fn after_an_error_nothing_is_acknowledged_and_nothing_acknowledged_is_lost() {
+fn io_error_stops_the_store_and_loses_no_acknowledged_write() {
     println!("{}", conformance::io_errors(&usual(), 0..3, 20));
 }
 
 #[test]
-fn a_disk_that_is_full_loses_nothing_and_goes_on_once_there_is_room() {
+fn full_disk_loses_nothing_and_recovers_when_space_is_freed() {
     println!("{}", conformance::full_disk(&usual(), 0..2, 12));
 }
 
 #[test]
-fn bytes_that_change_are_noticed() {
+fn detects_corrupted_bytes() {
     println!("{:?}", conformance::notices_damage(&usual(), 0..8, 60));
 }

@@ -194,7 +194,7 @@ fn bits(killed: &Killed, rng: &mut Rng) -> Vec<(usize, u8)> {
 
 #[test]
 #[ignore = "slow; run by `.ci/full campaigns`"]
-fn after_a_kill_no_flipped_bit_makes_it_silently_older() {
+fn bit_flip_after_a_kill_never_causes_a_silent_rollback() {
     let cases =
         [(Newest::Append, false), (Newest::Append, true), (Newest::Compact, false), (Newest::Install, false)];
     for (newest, two_phase) in cases {
@@ -214,11 +214,10 @@ fn after_a_kill_no_flipped_bit_makes_it_silently_older() {
     }
 }
 
-/// The limit of one phase with a watermark: the power fails before the next commit, so that the newest watermark is
-/// lost, and what the newest commit wrote is damaged though it was synced. With two phases that is noticed, but for
-/// the flag in redb's header that says which of two commits is newer.
+/// The limit of one-phase commit: a power failure loses the newest watermark, and the newest commit is then damaged.
+/// Two-phase commit detects that, except in the flag in redb's header that selects the newer commit.
 #[test]
-fn after_a_power_failure_damage_to_the_newest_commit_is_noticed_with_two_phases() {
+fn two_phase_commit_detects_damage_after_a_power_failure() {
     for two_phase in [false, true] {
         let killed = killed(options().two_phase(two_phase), Newest::Append, |_| {});
         assert_ne!(killed.live, killed.durable, "the watermark is not durable yet");
@@ -239,9 +238,9 @@ fn after_a_power_failure_damage_to_the_newest_commit_is_noticed_with_two_phases(
     }
 }
 
-/// Whoever settles has closed that window.
+/// `settle` makes the watermark durable, which closes that window.
 #[test]
-fn once_settled_a_power_failure_makes_no_difference() {
+fn settled_store_detects_damage_after_a_power_failure() {
     let killed = killed(options(), Newest::Append, |store| store.settle().unwrap());
     let mut rng = Rng::new(11);
     for (byte, bit) in bits(&killed, &mut rng) {
@@ -250,9 +249,9 @@ fn once_settled_a_power_failure_makes_no_difference() {
     }
 }
 
-/// As when a virtual machine's disk is put back, but not its front pages: the database is whole, and old.
+/// As when a virtual machine's disk is rolled back except for the front pages: the database is valid, but old.
 #[test]
-fn an_older_image_of_the_database_is_noticed() {
+fn detects_a_rolled_back_database() {
     let killed = killed(options(), Newest::Append, |_| {});
     let mut older = Files::default();
     let disk = Disk::new();
@@ -273,7 +272,7 @@ fn an_older_image_of_the_database_is_noticed() {
 
 const DIR: &str = "QUORATE_TEST_DAMAGE_DIR";
 
-/// Not a test of its own: what the process does that is killed.
+/// Not a test: the body of the child process that is killed.
 #[test]
 fn child() {
     let Ok(dir) = env::var(DIR) else { return };
@@ -316,10 +315,9 @@ fn class(files: &Files, newest: &BTreeSet<(String, usize)>, name: &str, byte: us
     }
 }
 
-/// A process on the file system is killed; then bits are flipped in every sector that a whole look at what it left reads, and in
-/// every class of them.
+/// Kills a real process, then flips bits in each class of the sectors that a full read of its store touches.
 #[test]
-fn no_bit_flipped_in_a_live_page_of_a_killed_process_is_served() {
+fn bit_flips_in_live_pages_of_a_killed_process_are_never_served() {
     let dir = tempfile::tempdir().unwrap();
     let mut child = Command::new(env::current_exe().unwrap())
         .args(["--exact", "damage::child", "--nocapture", "--test-threads=1"])
@@ -383,10 +381,10 @@ fn no_bit_flipped_in_a_live_page_of_a_killed_process_is_served() {
     }
 }
 
-/// Each life crashes as soon as its recovery is durable and before that has a watermark. Were what is found newer not given one, the lead would
-/// grow until it is taken for damage.
+/// Each incarnation crashes after its recovery is durable but before its watermark is. Unless opening writes a
+/// watermark, the database's lead over it grows until it looks like damage.
 #[test]
-fn crashes_in_a_row_do_not_add_up() {
+fn repeated_crashes_during_recovery_are_not_mistaken_for_damage() {
     let options = options();
     let killed = killed(options, Newest::Append, |_| {});
     let mut left = killed.durable.clone();

@@ -57,9 +57,9 @@ fn a_full_disk_stops_the_store_and_nothing_acknowledged_is_lost() {
     assert!(said.contains("filled 40 disks"), "{said}");
 }
 
-/// No commit would have room then.
+/// Otherwise no space would be left for commits.
 #[test]
-fn a_snapshot_that_would_fill_the_disk_is_refused_before_it_does() {
+fn rejects_a_snapshot_that_would_fill_the_disk() {
     let disk = Disk::new();
     let directory = Hooked::new(OnDisk(disk.clone()), |_, _| Ok(()));
     directory.free.store(1 << 20, Relaxed);
@@ -75,9 +75,9 @@ fn a_snapshot_that_would_fill_the_disk_is_refused_before_it_does() {
     }
 }
 
-/// The log grows while a snapshot is written, and so do other snapshots: it gives way as soon as there is no room for the rest of it.
+/// The log and other snapshots grow meanwhile, so the writer stops as soon as the remainder cannot fit.
 #[test]
-fn a_snapshot_gives_way_when_the_disk_fills_up_meanwhile() {
+fn snapshot_is_aborted_when_free_space_runs_low() {
     const MIB: u64 = 1 << 20;
     let directory = Hooked::new(OnDisk::new(), |_, _| Ok(()));
     let free = directory.free.clone();
@@ -108,9 +108,9 @@ fn a_snapshot_gives_way_when_the_disk_fills_up_meanwhile() {
     }
 }
 
-/// What can be had again is in nobody's way when the store is opened on a full disk.
+/// Partial snapshots can be recreated, so opening deletes them to make room.
 #[test]
-fn a_store_is_opened_on_a_disk_that_is_full_of_snapshots_half_written() {
+fn opens_on_a_disk_filled_by_partial_snapshots() {
     let disk = Disk::new();
     let groups = [(GROUP, voters(&[1, 2, 3]))];
     let mut store =
@@ -141,7 +141,7 @@ fn a_store_is_opened_on_a_disk_that_is_full_of_snapshots_half_written() {
     assert_eq!(store.recover(GROUP).unwrap().last, Index(1 + 1));
 }
 
-/// Not a test of its own: what is done within the namespace.
+/// Not a test: the part that runs inside the mount namespace.
 #[test]
 fn inside() {
     let Some(dir) = env::var_os(INSIDE) else { return };

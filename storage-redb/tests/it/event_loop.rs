@@ -99,7 +99,7 @@ fn three_processes_survive_kills_and_apply_each_command_once() {
 }
 
 #[test]
-fn a_wiped_node_is_refused_also_at_its_next_start() {
+fn wiped_node_stays_fenced_after_a_restart() {
     let (dir, addresses) = (tempfile::tempdir().unwrap(), free_addresses());
     let nodes = addresses.join(",");
     let store = |id| dir.path().join(id).to_str().unwrap().to_owned();

@@ -42,7 +42,7 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn the_files_of_a_group_go_with_it_at_once_or_when_the_store_is_opened() {
+fn removed_groups_files_are_deleted_immediately_or_on_open() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = RedbStore::create(dir.path(), IDENTITY, &ids(2)).unwrap();
     (0..2).for_each(|id| fill(&mut store, GroupId(id)));
@@ -77,7 +77,7 @@ fn the_files_of_a_group_go_with_it_at_once_or_when_the_store_is_opened() {
 }
 
 #[test]
-fn groups_that_are_created_at_once_are_all_there_or_none() {
+fn create_many_is_atomic() {
     let mut store = RedbStore::create_on(Options::default(), OnDisk::new(), IDENTITY, &ids(2)).unwrap();
     store.remove(GroupId(1)).unwrap();
     let mut many = |groups: &[u64]| {
@@ -94,7 +94,7 @@ fn groups_that_are_created_at_once_are_all_there_or_none() {
 }
 
 #[test]
-fn many_groups_are_cut_loose_at_once_and_those_that_were_removed_stay_so() {
+fn force_single_covers_all_groups_except_removed_ones() {
     const COUNT: u64 = 200;
     let dir = tempfile::tempdir().unwrap();
     let mut store = RedbStore::create(dir.path(), IDENTITY, &ids(COUNT)).unwrap();
@@ -120,9 +120,9 @@ fn many_groups_are_cut_loose_at_once_and_those_that_were_removed_stay_so() {
     assert_eq!((inspection.groups.len(), inspection.removed), (expected.len(), vec![GroupId(3)]));
 }
 
-/// The database falls back to the commit before the newest: a removal that was acknowledged is missed, as any other commit is.
+/// The database rolls back by one commit, which held an acknowledged removal.
 #[test]
-fn a_removal_that_is_lost_is_noticed() {
+fn detects_a_lost_group_removal() {
     let disk = Disk::new();
     let mut store =
         RedbStore::create_on(Options::default(), OnDisk(disk.clone()), IDENTITY, &ids(3)).unwrap();
@@ -143,9 +143,8 @@ fn a_removal_that_is_lost_is_noticed() {
     assert!(error.to_string().contains("; group 1 was removed. Keep this directory"), "{error}");
 }
 
-/// Loads and errors of commits say what has become of the group.
 #[test]
-fn a_group_that_was_removed_is_told_from_one_that_never_was() {
+fn errors_distinguish_removed_from_unknown_groups() {
     use quorate_core::{Load, LoadId, LogReader};
     let mut store = RedbStore::create_on(Options::default(), OnDisk::new(), IDENTITY, &ids(2)).unwrap();
     let incarnation = store.recover(GroupId(1)).unwrap().incarnation;

@@ -77,7 +77,7 @@ fn is_alone(recovered: &Recovered) -> bool {
 }
 
 #[test]
-fn a_node_that_is_cut_loose_belongs_to_the_old_cluster_as_it_was_or_to_the_new_one() {
+fn interrupted_force_single_leaves_the_old_or_the_new_cluster() {
     let whole = node();
     whole.record();
     RedbStore::force_single_on(OnDisk(whole.clone()), IDENTITY, 77, |_| b"why".to_vec()).unwrap();
@@ -117,7 +117,7 @@ fn backup(path: &Path) {
 }
 
 #[test]
-fn a_restore_that_was_cut_short_makes_a_store_or_none_and_is_done_again() {
+fn interrupted_restore_is_atomic_and_can_be_retried() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
     backup(&path);
@@ -170,9 +170,8 @@ fn a_restore_that_was_cut_short_makes_a_store_or_none_and_is_done_again() {
     });
 }
 
-/// A store of an earlier version is brought up to this one's.
 #[test]
-fn an_upgrade_that_was_cut_short_is_done_again() {
+fn interrupted_format_upgrade_can_be_retried() {
     for fixture in ["tests/fixtures/v1", "tests/fixtures/v2"] {
         let disk = Files::of_dir(Path::new(fixture)).disk();
         disk.record();

@@ -60,7 +60,7 @@ fn expected(last: u64) -> Vec<u64> {
 }
 
 #[test]
-fn a_commit_touches_the_journal_and_a_watermark_alone() {
+fn small_commit_writes_only_the_journal_and_a_watermark() {
     let disk = Disk::new();
     let mut store = create(&disk, 64 << 10);
     commit(&mut store, 1..3, 1);
@@ -87,7 +87,7 @@ fn a_large_commit_is_written_once() {
 }
 
 #[test]
-fn a_log_is_one_wherever_it_lies() {
+fn log_reads_span_the_journal_and_the_database() {
     let disk = Disk::new();
     // Full every dozen commits.
     let mut store = create(&disk, 4096);
@@ -110,7 +110,7 @@ fn a_log_is_one_wherever_it_lies() {
 }
 
 #[test]
-fn as_much_is_read_as_fits_wherever_it_lies() {
+fn loads_respect_the_byte_limit_with_and_without_a_journal() {
     for journal in [0, 64 << 10] {
         let disk = Disk::new();
         let mut store = create(&disk, journal);
@@ -141,7 +141,7 @@ fn as_much_is_read_as_fits_wherever_it_lies() {
 }
 
 #[test]
-fn whoever_does_not_use_it_takes_over_what_is_in_it() {
+fn opening_in_two_phase_mode_replays_the_journal() {
     let disk = Disk::new();
     let mut store = create(&disk, 64 << 10);
     commit(&mut store, 1..9, 1);
@@ -152,7 +152,7 @@ fn whoever_does_not_use_it_takes_over_what_is_in_it() {
 }
 
 #[test]
-fn a_store_that_was_closed_needs_nothing_of_it() {
+fn cleanly_closed_store_does_not_need_its_journal() {
     let disk = Disk::new();
     let mut store = create(&disk, 64 << 10);
     commit(&mut store, 1..9, 1);
@@ -165,7 +165,7 @@ fn a_store_that_was_closed_needs_nothing_of_it() {
 }
 
 #[test]
-fn a_store_that_was_not_closed_can_be_looked_at() {
+fn inspection_reads_the_journal_of_an_unclosed_store() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = RedbStore::create(dir.path(), IDENTITY, &[(GROUP, voters(&[1, 2, 3]))]).unwrap();
     store.recover(GROUP).unwrap();
@@ -178,9 +178,9 @@ fn a_store_that_was_not_closed_can_be_looked_at() {
     }
 }
 
-/// The journal goes on from a commit of the database that is not there.
+/// The journal continues from a commit that the database lacks.
 #[test]
-fn a_database_older_than_its_journal_is_noticed() {
+fn detects_a_database_older_than_its_journal() {
     let disk = Disk::new();
     let mut store = create(&disk, 4096);
     let database = FRONT + 4096;
@@ -210,9 +210,9 @@ fn a_database_older_than_its_journal_is_noticed() {
     assert!(matches!(error, Error::Lost(_)), "{error}");
 }
 
-/// The power fails while a commit is synced, so that it is there and the two watermarks before it are not; then again at every point of the next open.
+/// A power failure keeps a commit but loses the two watermarks before it. The next open then crashes at every point.
 #[test]
-fn an_open_that_is_cut_short_is_begun_again() {
+fn interrupted_open_can_be_retried() {
     let disk = Disk::new();
     let mut store = create(&disk, 64 << 10);
     commit(&mut store, 1..4, 1);
@@ -263,9 +263,9 @@ fn first_record(files: &Files) -> usize {
     u32::from_le_bytes(*len) as usize
 }
 
-/// A client has sent what looks like the next record, and it lies where that would begin.
+/// A client's command looks like the next record, and lies at the offset where that record would begin.
 #[test]
-fn a_command_is_never_taken_for_a_record() {
+fn command_payload_is_never_parsed_as_a_journal_record() {
     const JOURNAL: u32 = 4096;
     // The record before it ends in the middle of a sector, or about where one ends. With 95 writes more it is of 1,280 bytes: the lowest of its length is a zero
     // anyway.
@@ -297,9 +297,9 @@ fn a_command_is_never_taken_for_a_record() {
     }
 }
 
-/// It is whole and in its place, but nobody can have written it.
+/// The record is intact and in sequence, but no correct node could have written it.
 #[test]
-fn a_record_that_takes_back_a_promise_is_damage() {
+fn record_that_changes_the_vote_is_reported_as_damage() {
     let disk = Disk::new();
     let mut store = create(&disk, 4096);
     commit(&mut store, 1..2, 1);

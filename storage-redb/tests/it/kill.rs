@@ -23,7 +23,7 @@ fn options(seed: u64) -> Options {
     Options::default().two_phase(seed.is_multiple_of(4))
 }
 
-/// Not a test of its own: what the process does that is killed.
+/// Not a test: the body of the child process that is killed.
 #[test]
 fn child() {
     let (Ok(dir), Ok(seed)) = (env::var(DIR), env::var(SEED)) else {
@@ -48,7 +48,7 @@ fn child() {
 }
 
 #[test]
-fn what_a_killed_process_had_acknowledged_is_there() {
+fn acknowledged_writes_survive_sigkill() {
     let mut total = 0;
     for seed in 0..16 {
         let dir = tempfile::tempdir().unwrap();

@@ -210,22 +210,22 @@ async fn loses_nothing(fault: Fault) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn wiped_and_bootstrapped_nodes_cost_no_write() {
+async fn wiped_and_bootstrapped_nodes_lose_no_writes() {
     loses_nothing(Fault::WipedAndBootstrapped).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn wiped_and_joined_nodes_cost_no_write() {
+async fn wiped_and_joined_nodes_lose_no_writes() {
     loses_nothing(Fault::WipedAndJoined).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn copies_from_an_earlier_run_cost_no_write() {
+async fn disk_copies_from_an_earlier_run_lose_no_writes() {
     loses_nothing(Fault::CopyOfEarlierRun).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn copies_of_running_nodes_cost_no_write() {
+async fn disk_copies_of_running_nodes_lose_no_writes() {
     loses_nothing(Fault::CopyOfSameRun).await;
 }
 
@@ -267,7 +267,7 @@ async fn a_wiped_node_that_joins_does_not_elect_a_node_that_never_met_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wiped_node_that_lists_one_peer_does_not_take_the_candidates_word() {
+async fn wiped_node_that_lists_one_peer_does_not_trust_the_candidate() {
     let mut cluster = Cluster::bootstrap(&[1, 2, 3], &[1, 2]).await;
     cluster.write(10).await;
     cluster.kill(&[1, 2]).await;
@@ -359,7 +359,7 @@ async fn a_restarted_node_keeps_committed_entries_that_the_leader_lacks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_below_its_acknowledged_index_stops_and_the_leader_reports_it() {
+async fn follower_that_lost_acknowledged_entries_stops_and_is_reported() {
     let recorder = DebuggingRecorder::new();
     let _installed = metrics::set_default_local_recorder(&recorder);
     let mut cluster = Cluster::bootstrap(&[1, 2, 3], &[1, 2, 3]).await;

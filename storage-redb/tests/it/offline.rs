@@ -88,9 +88,9 @@ fn an_archive_is_read_back_at_any_offset() {
     }
 }
 
-/// Every byte of an archive changed, and every length it may be cut to.
+/// Flips a bit in every byte, and truncates to every length.
 #[test]
-fn whatever_is_changed_in_an_archive_is_noticed() {
+fn detects_any_corruption_of_an_archive() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
     backup(&path, &state(150));
@@ -140,9 +140,9 @@ fn whatever_is_changed_in_an_archive_is_noticed() {
     assert!(verdict(&padded).is_err());
 }
 
-/// What is staged of a transfer is torn, or rots, before it goes on: it goes on before that.
+/// The staged part of a transfer is torn or corrupted before the transfer resumes.
 #[test]
-fn a_transfer_goes_on_before_what_is_damaged() {
+fn transfer_resumes_before_a_damaged_block() {
     let dir = tempfile::tempdir().unwrap();
     let store = node(dir.path());
     let bytes = state(300_000);
@@ -162,7 +162,7 @@ fn a_transfer_goes_on_before_what_is_damaged() {
 }
 
 #[test]
-fn a_new_cluster_is_made_from_a_backup() {
+fn restores_a_new_cluster_from_a_backup() {
     let dir = tempfile::tempdir().unwrap();
     let (path, home) = (dir.path().join("backup"), dir.path().join("new"));
     let bytes = state(200_000);
@@ -195,7 +195,7 @@ fn a_new_cluster_is_made_from_a_backup() {
 }
 
 #[test]
-fn a_backup_that_can_not_be_used_makes_no_store() {
+fn unusable_backup_creates_no_store() {
     let dir = tempfile::tempdir().unwrap();
     let (path, home) = (dir.path().join("backup"), dir.path().join("new"));
     backup(&path, &state(200_000));
@@ -218,7 +218,7 @@ fn a_backup_that_can_not_be_used_makes_no_store() {
 }
 
 #[test]
-fn a_node_is_cut_loose_from_a_cluster_that_is_lost() {
+fn force_single_moves_a_node_to_a_new_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path();
     node(home).close().unwrap();
@@ -258,9 +258,9 @@ fn a_node_is_cut_loose_from_a_cluster_that_is_lost() {
     assert_eq!(store.recover(GROUP).unwrap().snapshot.map(|snapshot| snapshot.last), Some(id(2, 8)));
 }
 
-/// It knows of a few of the clusters that it was of, and its snapshots are of one of them.
+/// A store remembers only a few former cluster ids, and its snapshots must belong to one of them.
 #[test]
-fn a_node_is_not_cut_loose_so_often_that_it_forgets_whose_its_snapshots_are() {
+fn force_single_refuses_to_orphan_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     node(dir.path()).close().unwrap();
     let force = |cluster| RedbStore::force_single(dir.path(), cluster, |_| Vec::new()).map(drop);
@@ -288,7 +288,7 @@ fn a_node_is_not_cut_loose_so_often_that_it_forgets_whose_its_snapshots_are() {
 }
 
 #[test]
-fn snapshots_whose_store_is_gone_are_not_bootstrapped_over() {
+fn bootstrap_refuses_a_directory_with_orphaned_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     node(dir.path()).close().unwrap();
     fs::remove_file(dir.path().join("quorate.store")).unwrap();
@@ -316,7 +316,7 @@ fn killed() -> (tempfile::TempDir, PathBuf) {
 }
 
 #[test]
-fn a_store_is_looked_at_and_left_as_it_is() {
+fn inspection_reports_a_store_without_modifying_it() {
     let (_dir, killed) = killed();
     let before = Files::of_dir(&killed);
     let found = Inspection::of(&killed).unwrap();
@@ -347,7 +347,7 @@ fn a_store_is_looked_at_and_left_as_it_is() {
 }
 
 #[test]
-fn damage_is_told_with_file_group_and_index_and_what_to_do() {
+fn damage_errors_name_the_file_group_index_and_remedy() {
     let (_dir, killed) = killed();
     let name = "0-0000000000000008-2.snapshot";
     let file = fs::OpenOptions::new().write(true).open(killed.join(name)).unwrap();
@@ -378,9 +378,9 @@ fn damage_is_told_with_file_group_and_index_and_what_to_do() {
     assert!(Inspection::of(&killed).unwrap().groups[0].problem.is_some());
 }
 
-/// The log rests on the other one, so nothing is wrong with the group.
+/// The log depends on the newer snapshot, so the group itself is sound.
 #[test]
-fn a_damaged_snapshot_beside_a_good_one_is_told() {
+fn inspection_reports_a_damaged_older_snapshot() {
     let (_dir, killed) = killed();
     let options = Options::default().keep_snapshots(2);
     let mut store = RedbStore::open_with(options, &killed, IDENTITY).unwrap();
@@ -395,7 +395,7 @@ fn a_damaged_snapshot_beside_a_good_one_is_told() {
 }
 
 #[test]
-fn the_snapshot_of_another_cluster_is_not_taken_for_ones_own() {
+fn rejects_a_snapshot_from_another_cluster() {
     let (_dir, killed) = killed();
     let foreign = tempfile::tempdir().unwrap();
     let other = Identity { cluster: 5, ..IDENTITY };
@@ -412,9 +412,8 @@ fn the_snapshot_of_another_cluster_is_not_taken_for_ones_own() {
     assert!(found.groups[0].problem.as_ref().unwrap().contains("there is no snapshot"), "{found:?}");
 }
 
-/// A snapshot under another's name is not that one.
 #[test]
-fn a_snapshot_is_known_by_what_it_holds_and_not_by_its_name_alone() {
+fn rejects_a_snapshot_whose_name_does_not_match_its_contents() {
     let (_dir, killed) = killed();
     let (right, wrong) = ("0-0000000000000008-2.snapshot", "0-0000000000000009-2.snapshot");
     fs::rename(killed.join(right), killed.join(wrong)).unwrap();
@@ -423,9 +422,9 @@ fn a_snapshot_is_known_by_what_it_holds_and_not_by_its_name_alone() {
     assert!(!Inspection::of(&killed).unwrap().is_sound());
 }
 
-/// Once something has failed, nothing more is done to the file.
+/// After a failure, the store must not modify its file.
 #[test]
-fn a_store_that_has_stopped_gives_no_space_back() {
+fn stopped_store_refuses_to_reclaim_space() {
     // The database itself could go on.
     let directory = Hooked::new(OnDisk::new(), |doing, name| match (doing, name.ends_with(".taking")) {
         ("sync_data", true) => Err(io::Error::other("a sync that fails")),
@@ -437,9 +436,9 @@ fn a_store_that_has_stopped_gives_no_space_back() {
     assert!(matches!(store.reclaim(), Err(Error::Stopped { .. })));
 }
 
-/// Replaced snapshots that are still there, as after a crash or with a lower number to keep, go when the store is opened.
+/// Surplus snapshots, left by a crash or by a higher setting, are deleted when the store is opened.
 #[test]
-fn as_many_snapshots_are_kept_as_one_wants() {
+fn retains_the_configured_number_of_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = RedbStore::create_with(
         Options::default().keep_snapshots(3),
@@ -472,9 +471,9 @@ fn as_many_snapshots_are_kept_as_one_wants() {
     }
 }
 
-/// What can be told of a store is told, though its database can't be read.
+/// The identity and the snapshots are still checked.
 #[test]
-fn a_store_whose_database_is_damaged_is_looked_at_all_the_same() {
+fn inspection_works_with_a_damaged_database() {
     let (_dir, killed) = killed();
     let name = "0-0000000000000008-2.snapshot";
     fs::OpenOptions::new().write(true).open(killed.join("quorate.store")).unwrap().set_len(20_000).unwrap();
@@ -487,7 +486,7 @@ fn a_store_whose_database_is_damaged_is_looked_at_all_the_same() {
 }
 
 #[test]
-fn space_is_given_back() {
+fn reclaim_shrinks_the_file_after_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = RedbStore::create(dir.path(), IDENTITY, &[(GROUP, voters(&[1]))]).unwrap();
     let incarnation = store.recover(GROUP).unwrap().incarnation;

@@ -63,9 +63,9 @@ fn in_time<T: Send + 'static>(what: &str, run: impl FnOnce() -> T + Send + 'stat
     result.recv_timeout(Duration::from_secs(30)).unwrap_or_else(|_| panic!("{what} does not end"))
 }
 
-/// The store becomes another cluster's after it was looked at and before it is locked.
+/// The store's cluster id changes just before the lock is taken.
 #[test]
-fn whose_a_store_is_counts_once_it_is_locked() {
+fn identity_is_checked_after_taking_the_lock() {
     let disk = Disk::new();
     store(&disk, Options::default()).close().unwrap();
     let other = Disk::new();
@@ -84,9 +84,9 @@ fn whose_a_store_is_counts_once_it_is_locked() {
     assert!(matches!(error, Error::WrongCluster { found: 77, .. }), "{error}");
 }
 
-/// A snapshot can't be begun, and the store is closed at that moment.
+/// Creating a snapshot file fails while another thread is closing the store.
 #[test]
-fn a_store_can_be_closed_while_a_snapshot_fails_to_begin() {
+fn close_does_not_deadlock_with_a_failing_snapshot() {
     let disk = Disk::new();
     store(&disk, Options::default()).close().unwrap();
     let held: Arc<Mutex<Option<RedbStore>>> = Arc::default();
@@ -113,9 +113,9 @@ fn a_store_can_be_closed_while_a_snapshot_fails_to_begin() {
     closed.recv_timeout(Duration::from_secs(30)).expect("it is closed");
 }
 
-/// The next process has the file once a store is closed, so nobody may be in the middle of reading it then.
+/// Another process may own the file once the store is closed, so no read may outlast the close.
 #[test]
-fn closing_waits_for_those_who_read() {
+fn close_waits_for_reads_in_progress() {
     for close in [true, false] {
         let disk = Disk::new();
         store(&disk, Options::default()).close().unwrap();
@@ -151,9 +151,9 @@ fn closing_waits_for_those_who_read() {
     }
 }
 
-/// What a transfer has synced is there after a power failure, under its name.
+/// Both the synced bytes and the file's name must be durable.
 #[test]
-fn a_transfer_that_was_synced_goes_on_after_a_power_failure() {
+fn synced_transfer_resumes_after_a_power_failure() {
     let disk = Disk::new();
     disk.record();
     let store = store(&disk, Options::default());
@@ -166,9 +166,9 @@ fn a_transfer_that_was_synced_goes_on_after_a_power_failure() {
     assert_eq!(store.snapshots().receive(GROUP, &info).unwrap().staged(), 3 * 65_536);
 }
 
-/// The directory is another's once the store is closed: a thread that still stages does nothing to it.
+/// Another process may own the directory once the store is closed.
 #[test]
-fn nobody_touches_the_directory_of_a_store_that_is_closed() {
+fn snapshot_handles_do_no_io_after_close() {
     let disk = Disk::new();
     let store = store(&disk, Options::default());
     let snapshots = store.snapshots();
@@ -189,9 +189,9 @@ fn nobody_touches_the_directory_of_a_store_that_is_closed() {
     assert_eq!(disk.count(), before);
 }
 
-/// What could not be read back is not published.
+/// Its header could not be read back.
 #[test]
-fn a_snapshot_with_an_absurd_membership_is_refused_before_anything_of_it_is_written() {
+fn rejects_a_snapshot_with_an_oversized_membership() {
     let disk = Disk::new();
     let store = store(&disk, Options::default());
     let membership = Membership::of_voters((0..200_000).map(|n| NodeId((1 << 50) + n)));
@@ -204,10 +204,10 @@ fn a_snapshot_with_an_absurd_membership_is_refused_before_anything_of_it_is_writ
     publish(&store, GROUP, &at(1, 1));
 }
 
-/// Whoever was cut off before it knew that it has a snapshot is sent it again, perhaps with other bytes; and a damaged one
-/// that was never installed is no reason not to take it again.
+/// A follower whose acknowledgement was lost gets the snapshot again, perhaps with different bytes. A damaged snapshot
+/// that was never installed must not prevent that.
 #[test]
-fn a_snapshot_is_received_again() {
+fn receiving_replaces_an_existing_or_damaged_snapshot() {
     let disk = Disk::new();
     let mut first = store(&disk, Options::default());
     publish(&first, GROUP, &at(1, 1));
@@ -237,9 +237,9 @@ fn names(disk: &Disk) -> Vec<String> {
     disk.list().unwrap().into_iter().filter(|name| !name.starts_with("quorate.")).collect()
 }
 
-/// A transfer that was cut short is of no use once there is a later snapshot, whether it was over by then or not.
+/// This holds whether or not the transfer's writer is still open.
 #[test]
-fn what_is_left_of_a_transfer_goes_when_a_later_snapshot_is_there() {
+fn publishing_a_later_snapshot_deletes_a_partial_transfer() {
     for under_way in [false, true] {
         let disk = Disk::new();
         let store = store(&disk, Options::default());
@@ -253,9 +253,9 @@ fn what_is_left_of_a_transfer_goes_when_a_later_snapshot_is_there() {
     }
 }
 
-/// Nor once all that it would bring has come by the log: it must not keep the next snapshot here from finding room.
+/// The log has overtaken the transfer, whose file must not take up space that the local snapshot needs.
 #[test]
-fn what_is_left_of_a_transfer_goes_when_one_is_taken_that_has_it_all() {
+fn starting_a_snapshot_deletes_the_partial_transfer_it_covers() {
     let disk = Disk::new();
     let store = store(&disk, Options::default());
     let bytes = vec![3; 200_000];
@@ -269,7 +269,7 @@ fn what_is_left_of_a_transfer_goes_when_one_is_taken_that_has_it_all() {
     }
 }
 
-/// The disk is full while a snapshot is received: it makes room again, and commits go on.
+/// The disk fills up while a snapshot is received. Its file is deleted, and commits continue.
 #[test]
 fn a_transfer_that_fills_the_disk_leaves_nothing() {
     let disk = Disk::new();
@@ -297,7 +297,7 @@ fn a_transfer_that_fills_the_disk_leaves_nothing() {
     writer.publish().unwrap();
 }
 
-/// The disk can't read a sector of a snapshot that nothing rests on, nor one of what is left of a transfer.
+/// Reads fail in a snapshot that the log does not depend on, and in a partial transfer.
 #[test]
 fn a_bad_sector_in_a_snapshot_harms_nothing_else() {
     let disk = Disk::new();
@@ -321,9 +321,9 @@ fn a_bad_sector_in_a_snapshot_harms_nothing_else() {
     writer.publish().unwrap();
 }
 
-/// As with too many open files. No snapshot is given up for that, nor what has come of one.
+/// An error such as EMFILE is returned, and both snapshots and partial transfers are kept.
 #[test]
-fn what_may_be_over_the_next_time_is_an_error() {
+fn transient_open_errors_do_not_discard_snapshots() {
     let disk = Disk::new();
     let first = store(&disk, Options::default());
     publish(&first, GROUP, &at(1, 1));
@@ -352,7 +352,7 @@ fn what_may_be_over_the_next_time_is_an_error() {
 }
 
 #[test]
-fn snapshots_and_transfers_go_when_they_are_of_no_use_any_more() {
+fn superseded_snapshots_and_transfers_are_deleted() {
     let disk = Disk::new();
     let mut store = store(&disk, Options::default().keep_snapshots(1));
     let incarnation = store.recover(GROUP).unwrap().incarnation;
@@ -370,9 +370,9 @@ fn snapshots_and_transfers_go_when_they_are_of_no_use_any_more() {
     assert_eq!(names(&disk), ["0-000000000000001f-1.snapshot"]);
 }
 
-/// The log rests on the one before, also after a restart.
+/// The log still depends on the earlier snapshot, even after a restart.
 #[test]
-fn what_was_received_and_is_not_installed_replaces_nothing() {
+fn uninstalled_snapshot_does_not_replace_the_current_one() {
     let disk = Disk::new();
     let options = || Options::default().keep_snapshots(1);
     let mut first = store(&disk, options());
@@ -388,9 +388,9 @@ fn what_was_received_and_is_not_installed_replaces_nothing() {
     assert_eq!(second.snapshots().list(GROUP).unwrap().len(), 2);
 }
 
-/// A commit that falls together with a sync waits for all that is in it.
+/// A commit that coincides with a snapshot's sync waits for all of that sync's data.
 #[test]
-fn a_snapshot_goes_to_the_disk_a_mib_at_a_time() {
+fn snapshot_writer_syncs_every_mib() {
     let (synced, syncs) = mpsc::channel();
     let directory = Hooked::new(OnDisk::new(), move |what, name| {
         if what == "sync_data" && name.ends_with(".taking") {

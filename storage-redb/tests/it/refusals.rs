@@ -22,9 +22,9 @@ fn bootstrapped() -> (tempfile::TempDir, RedbStore) {
     (dir, store)
 }
 
-/// It has keys, values, and what signs tokens.
+/// A store holds keys, values and the secret that signs tokens.
 #[test]
-fn what_is_in_a_store_is_its_owners_alone() {
+fn store_files_are_accessible_only_to_their_owner() {
     let (dir, store) = bootstrapped();
     publish(&store, GROUP, &Snapshot { last: LogId::ZERO, membership: voters(&[1]) });
     let mode = |path: &std::path::Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
@@ -57,7 +57,7 @@ fn a_second_bootstrap_of_the_same_directory_is_refused() {
 }
 
 #[test]
-fn a_bootstrap_that_was_cut_short_is_begun_again() {
+fn interrupted_bootstrap_can_be_retried() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("quorate.store.new"), vec![7; 100_000]).unwrap();
     assert_eq!(RedbStore::identity_in(dir.path()).unwrap(), None);
@@ -69,7 +69,7 @@ fn a_bootstrap_that_was_cut_short_is_begun_again() {
 }
 
 #[test]
-fn two_bootstraps_at_once_make_one_store() {
+fn concurrent_bootstraps_create_one_store() {
     let dir = tempfile::tempdir().unwrap();
     let results: Vec<_> = thread::scope(|scope| {
         let create = |node| {
@@ -106,7 +106,7 @@ fn a_store_of_another_cluster_or_node_is_refused_and_left_alone() {
 }
 
 #[test]
-fn an_unknown_version_is_refused_with_those_that_are_known() {
+fn unknown_version_error_lists_the_supported_versions() {
     let (dir, store) = bootstrapped();
     let node = dir.path().join("node");
     store.close().unwrap();
@@ -124,7 +124,7 @@ fn an_unknown_version_is_refused_with_those_that_are_known() {
 }
 
 #[test]
-fn what_is_no_store_is_refused() {
+fn rejects_a_missing_or_invalid_store_file() {
     let dir = tempfile::tempdir().unwrap();
     assert!(matches!(RedbStore::open(dir.path(), IDENTITY), Err(Error::Missing { .. })));
     assert!(matches!(RedbStore::open(dir.path().join("nowhere"), IDENTITY), Err(Error::Missing { .. })));
@@ -157,7 +157,7 @@ fn a_store_is_not_created_while_another_process_creates_one() {
 }
 
 #[test]
-fn a_store_is_opened_once_at_a_time() {
+fn open_store_cannot_be_opened_again() {
     let (dir, store) = bootstrapped();
     let node = dir.path().join("node");
     let error = RedbStore::open(&node, IDENTITY).unwrap_err();
@@ -174,7 +174,7 @@ fn a_store_is_opened_once_at_a_time() {
 }
 
 #[test]
-fn groups_are_known_or_not() {
+fn rejects_unknown_and_duplicate_groups() {
     let (_dir, mut store) = bootstrapped();
     assert!(matches!(store.recover(GroupId(5)), Err(Error::UnknownGroup(GroupId(5)))));
     assert!(matches!(store.create(GROUP, &voters(&[1])), Err(Error::GroupExists(GROUP))));
@@ -204,7 +204,7 @@ fn at(last: LogId) -> Snapshot {
 }
 
 #[test]
-fn writes_that_do_not_fit_are_refused_and_stop_the_store() {
+fn invalid_writes_are_rejected_and_the_store_continues() {
     let (_, current) = with_log();
     let earlier = Incarnation(current.0 - 1);
     let next = || write(GROUP, current, 2);
@@ -266,7 +266,7 @@ fn writes_that_do_not_fit_are_refused_and_stop_the_store() {
 }
 
 #[test]
-fn a_refused_write_leaves_nothing_of_its_commit() {
+fn rejected_write_rolls_back_its_whole_commit() {
     let dir = tempfile::tempdir().unwrap();
     let groups = [(GROUP, voters(&[1]))];
     let mut store = RedbStore::create(dir.path(), IDENTITY, &groups).unwrap();
@@ -279,7 +279,7 @@ fn a_refused_write_leaves_nothing_of_its_commit() {
 }
 
 #[test]
-fn a_reader_sees_what_was_committed_while_the_writer_goes_on() {
+fn concurrent_reader_sees_only_whole_commits() {
     let (_dir, mut store) = bootstrapped();
     let incarnation = store.recover(GROUP).unwrap().incarnation;
     let reader = store.reader();

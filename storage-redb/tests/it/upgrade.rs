@@ -53,7 +53,7 @@ fn commands(store: &RedbStore, indexes: RangeInclusive<u64>) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_store_of_version_1_is_opened_and_becomes_one_of_version_5() {
+fn upgrades_a_version_1_store() {
     let dir = written_by(1);
     assert_eq!(RedbStore::identity_in(dir.path()).unwrap(), Some(IDENTITY));
     assert_eq!(Inspection::of(dir.path()).unwrap().format, 1, "looking changes nothing");
@@ -76,7 +76,7 @@ fn a_store_of_version_1_is_opened_and_becomes_one_of_version_5() {
 }
 
 #[test]
-fn a_store_of_version_2_is_opened_and_becomes_one_of_version_5_in_which_a_removed_group_is_never_taken_again()
+fn upgrades_a_version_2_store_and_remembers_removed_groups()
 {
     let dir = written_by(2);
     let inspection = Inspection::of(dir.path()).unwrap();
@@ -102,17 +102,16 @@ fn a_store_of_version_2_is_opened_and_becomes_one_of_version_5_in_which_a_remove
 }
 
 #[test]
-fn a_store_of_version_1_that_was_opened_by_mistake_stays_as_it_is() {
+fn failed_open_does_not_upgrade_a_version_1_store() {
     let dir = written_by(1);
     let other = quorate_storage_redb::Identity { node: NodeId(9), ..IDENTITY };
     assert!(matches!(RedbStore::open(dir.path(), other), Err(Error::WrongNode { .. })));
     assert_eq!(format(dir.path()), 1);
 }
 
-/// Nothing of the kind was ever written by version 1, but its format could have said it: a log that begins after an entry, while
-/// the snapshot that goes with it is nobody knows where.
+/// Version 1 never wrote such a store, but its format can express one: a compacted log with no usable snapshot.
 #[test]
-fn a_store_of_version_1_whose_log_rests_on_nothing_is_refused() {
+fn rejects_a_version_1_store_with_a_compacted_log() {
     let dir = tempfile::tempdir().unwrap();
     let (group, options) = (GroupId(0), Options::default().journal_bytes(0));
     let mut store = RedbStore::create_with(options, dir.path(), IDENTITY, &[(group, voters(&[1]))]).unwrap();
@@ -131,7 +130,7 @@ fn a_store_of_version_1_whose_log_rests_on_nothing_is_refused() {
 }
 
 #[test]
-fn a_store_of_version_3_is_opened_and_becomes_one_of_version_5_which_has_no_journal() {
+fn upgrades_a_version_3_store_without_a_journal() {
     let dir = tempfile::tempdir().unwrap();
     let (group, options) = (GroupId(0), Options::default().journal_bytes(0));
     let mut store = RedbStore::create_with(options, dir.path(), IDENTITY, &[(group, voters(&[1]))]).unwrap();
@@ -150,9 +149,9 @@ fn a_store_of_version_3_is_opened_and_becomes_one_of_version_5_which_has_no_jour
     }
 }
 
-/// **If this fails, a node that is upgraded has lost its data**: what is written otherwise needs another version.
+/// **If this fails, an upgraded node loses its data**: a change of format needs a new version.
 #[test]
-fn a_store_of_version_4_whose_process_was_killed_is_opened_with_what_is_in_its_journal() {
+fn replays_the_journal_of_a_killed_version_4_store() {
     let dir = written_by(4);
     let mut store = RedbStore::open(dir.path(), IDENTITY).unwrap();
     assert_eq!(store.groups().unwrap(), [GroupId(0), GroupId(7)]);

@@ -28,7 +28,7 @@ fn a_retry_is_answered_as_before_and_applied_once() {
 }
 
 #[test]
-fn a_command_is_as_brief_as_the_machine_within_says() {
+fn is_brief_delegates_to_the_inner_machine() {
     let machine = sessions(small());
     assert!(machine.is_brief(&entry(3, apply(3, 1, 0, "brief"))));
     assert!(!machine.is_brief(&entry(3, apply(3, 1, 0, "a"))));
@@ -39,7 +39,7 @@ fn a_command_is_as_brief_as_the_machine_within_says() {
 }
 
 #[test]
-fn what_is_kept_for_a_session_is_bounded_in_replies_and_in_bytes() {
+fn cached_replies_are_limited_by_count_and_bytes() {
     let mut machine = sessions(Limits { reply_bytes: 6, ..small() });
     machine.apply(&entry(1, REGISTER));
     assert_eq!(machine.apply(&entry(2, apply(1, 5, 0, "far"))), Reply::TooFarAhead);
@@ -57,7 +57,7 @@ fn what_is_kept_for_a_session_is_bounded_in_replies_and_in_bytes() {
 }
 
 #[test]
-fn the_session_that_was_not_named_for_longest_goes_first() {
+fn evicts_the_least_recently_used_session() {
     let mut machine = sessions(small());
     for index in [1, 2, 3] {
         machine.apply(&entry(index, REGISTER));
@@ -79,7 +79,7 @@ fn the_session_that_was_not_named_for_longest_goes_first() {
 }
 
 #[test]
-fn idle_sessions_end_by_the_time_that_commands_say() {
+fn idle_sessions_expire_by_command_timestamps() {
     let idle = Some(Duration::from_millis(100));
     let mut machine = sessions(Limits { idle, ..small() });
     // Nobody has said the time when these two begin: it begins when somebody does.
@@ -103,7 +103,7 @@ fn idle_sessions_end_by_the_time_that_commands_say() {
 
 /// Detects a snapshot that lacks the session table.
 #[test]
-fn a_snapshot_has_the_table_and_the_rest() {
+fn snapshot_includes_the_session_table_and_inner_state() {
     let mut machine = sessions(small());
     for (index, command) in
         [REGISTER, REGISTER, apply(1, 1, 0, "a"), apply(1, 3, 0, "c"), apply(2, 1, 0, "b")]
@@ -124,7 +124,7 @@ fn a_snapshot_has_the_table_and_the_rest() {
 }
 
 #[test]
-fn the_hash_tells_tables_apart() {
+fn state_hash_covers_the_session_table() {
     let mut machine = sessions(small());
     let mut seen = vec![machine.state_hash()];
     let commands = [
@@ -151,7 +151,7 @@ fn the_hash_tells_tables_apart() {
 }
 
 #[test]
-fn damaged_snapshots_are_refused_and_named() {
+fn rejects_damaged_snapshots_with_specific_errors() {
     let mut machine = sessions(small());
     machine.apply(&entry(1, REGISTER));
     machine.apply(&entry(2, apply(1, 1, 0, "a")));
@@ -207,7 +207,7 @@ impl StateMachine for Durable {
 }
 
 #[test]
-fn a_machine_with_storage_of_its_own_is_refused_as_soon_as_it_shows() {
+fn rejects_a_durable_inner_machine() {
     let error = SessionsError::Durable { applied: LogId::new(Term(1), Index(7)) };
     assert_eq!(Sessions::new(Durable(7), small()).err(), Some(error));
     let mut machine = Sessions::new(Durable(0), small()).unwrap();

@@ -134,7 +134,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn answers_as_a_model_that_forgets_nothing(first in limits(), steps in prop::collection::vec(step(), 1..120)) {
+    fn replies_match_a_reference_model(first in limits(), steps in prop::collection::vec(step(), 1..120)) {
         let mut machine = sessions(first);
         // Never restored: it has to be the same as one that often is.
         let mut steady = sessions(first);

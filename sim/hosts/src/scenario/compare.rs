@@ -117,7 +117,7 @@ mod tests {
     use crate::history::tests::read;
 
     #[test]
-    fn runs_are_compared_and_what_spans_two_is_left_out() {
+    fn comparison_excludes_operations_that_span_two_windows() {
         let ms = Duration::from_millis;
         let op = |from: u64, took: u64| read(from, from + took);
         let mut ops: Vec<Op> = (0..100).map(|n| op(n * 10, 2)).collect();

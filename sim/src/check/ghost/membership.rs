@@ -199,7 +199,7 @@ mod tests {
     use quorate_core::MembershipParts;
 
     #[test]
-    fn both_sets_of_voters_must_agree_and_learners_need_not() {
+    fn joint_quorum_needs_both_voter_sets_and_ignores_learners() {
         let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
         let parts = MembershipParts {
             voters: ids(&[1, 2, 3]),
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn memberships_follow_each_other_by_one_voter_or_by_a_joint_one() {
+    fn successor_membership_changes_one_voter_or_is_joint() {
         let of = |voters: &[u64]| Membership::of_voters(voters.iter().copied().map(NodeId));
         let three = of(&[1, 2, 3]);
         assert!(check_succession(1, 2, &three, &of(&[1, 2, 3, 4])).is_ok());

@@ -172,7 +172,7 @@ mod tests {
     use super::Ledger;
 
     #[test]
-    fn lost_doubled_and_refused_deposits_are_found() {
+    fn detects_lost_duplicated_and_refused_deposits() {
         let record = |cluster, position, deposit| {
             let mut ledger = Ledger { refused: [9].into(), ..Ledger::default() };
             ledger.record(1, 0, 7)?;

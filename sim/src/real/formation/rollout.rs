@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_initial_state_and_a_missed_late_or_repeated_migration_are_found() {
+    fn detects_a_wrong_initial_state_or_migration() {
         let state = |founder, migrations: &[usize], later| Second {
             founder,
             deposits: vec![7, 8, 9],

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_words_stay_words() {
+    fn escapes_markup_in_titles_and_violations() {
         let (page, what) = hostile();
         assert_eq!(page.matches("</script").count(), 2, "the two that the template has");
         assert_eq!(page.matches("<script").count(), 2);

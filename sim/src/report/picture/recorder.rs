@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn remembers_no_more_than_it_may() {
+    fn drops_events_beyond_its_capacity() {
         let mut recording = Recording::new(3);
         for at in 0..10 {
             recording.note(&Observation::Fault { slots: &[], what: "x" }, at);

@@ -104,18 +104,18 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn the_search_agrees_with_trying_everything(history in history()) {
+    fn search_agrees_with_brute_force(history in history()) {
         agrees(&history)?;
     }
 
     #[test]
-    fn it_agrees_on_answers_at_random(history in prop::collection::vec(operation(), 1..5)) {
+    fn search_agrees_with_brute_force_on_random_replies(history in prop::collection::vec(operation(), 1..5)) {
         agrees(&history)?;
     }
 }
 
 #[test]
-fn what_is_no_command_is_answered_so() {
+fn malformed_command_with_a_malformed_reply_is_linearizable() {
     let op = command(0, b"?");
     let history = [Completed {
         client: 0,

@@ -57,7 +57,7 @@ fn impossible<O: Object>(history: &[Completed]) -> Option<usize> {
 }
 
 #[test]
-fn a_good_history_is_good() {
+fn witness_and_search_accept_a_linearizable_history() {
     let log = log(&[write(1), write(2)]);
     let history = [
         wrote(write(1), 0, 10, 1, 0),
@@ -83,7 +83,7 @@ fn a_stale_read_is_caught() {
 }
 
 #[test]
-fn reads_that_go_back_are_caught() {
+fn non_monotonic_reads_are_caught() {
     let log = log(&[write(1)]);
     let history = [wrote(write(1), 0, 50, 1, 0), read(1, 10, 1, 1), read(11, 20, 0, 0)];
     let anomaly = witness(&history, &log, &registers());
@@ -120,7 +120,7 @@ fn a_double_application_is_caught() {
 }
 
 #[test]
-fn what_nobody_has_heard_of_may_have_happened_late_or_never() {
+fn unanswered_write_may_take_effect_late_or_never() {
     let (happened, never) = (unknown(write(1), 0, Some(1)), unknown(write(1), 0, None));
     let seen = [happened.clone(), read(5, 6, 0, 0), read(7, 8, 1, 1)];
     assert_eq!(witness(&seen, &log(&[write(1)]), &registers()), Ok(()));
@@ -142,7 +142,7 @@ fn what_nobody_has_heard_of_may_have_happened_late_or_never() {
 }
 
 #[test]
-fn a_write_that_jumps_the_queue_is_caught() {
+fn write_logged_out_of_real_time_order_is_caught() {
     // Answered right by the log, whose order is not that of time. Blind adds of 0 can be put in any order:
     // only the witness, who holds the log to be the order, minds.
     let log = log(&[add(0, 0), add(0, 0)]);
@@ -162,7 +162,7 @@ fn a_write_that_was_seen_before_it_began_is_caught() {
 }
 
 #[test]
-fn it_is_left_open_which_of_two_unknown_was_seen() {
+fn search_tries_both_orders_of_two_unanswered_writes() {
     // Either may have made the 1 that is seen first; but only one of them can make the other 1 of a 2.
     let write_one = unknown(write(1), 0, Some(5));
     let set_one = unknown(Change::CompareAndSet { expected: 0, value: 1 }.encode(0), 0, Some(1));
@@ -176,7 +176,7 @@ fn it_is_left_open_which_of_two_unknown_was_seen() {
 }
 
 #[test]
-fn objects_beyond_a_bound_are_counted_and_no_more() {
+fn objects_beyond_the_search_bounds_are_undecided() {
     let history: Vec<Completed> = (0..9).map(|i| unknown(write(i), i, Some(i + 1))).collect();
     let undecided = Opinion::Linearizable { objects: 0, undecided: 1 };
     let few = Bounds { unknown: 8, ..Bounds::default() };
@@ -235,7 +235,7 @@ fn play(service: &Service, seed: u64, count: u64, unknown: f64) -> (Vec<Complete
 }
 
 #[test]
-fn long_good_histories_are_good_and_a_changed_answer_is_not() {
+fn long_histories_pass_until_a_reply_is_altered() {
     for name in Service::NAMES {
         let service = Service::named(name).unwrap();
         for seed in 0..5 {
@@ -256,7 +256,7 @@ fn long_good_histories_are_good_and_a_changed_answer_is_not() {
 }
 
 #[test]
-fn a_small_window_checks_what_it_can_and_counts_the_rest() {
+fn witness_counts_operations_outside_its_window_as_unchecked() {
     let mut witness = Witness::new(&machines(Counters::default), 4);
     for index in 1..=10 {
         witness.commit(&entry(index, &add(0, 1))).unwrap();

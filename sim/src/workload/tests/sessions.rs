@@ -26,7 +26,7 @@ fn done(answer: Answer) -> u64 {
 }
 
 #[test]
-fn what_is_acknowledged_is_forgotten_and_never_applied_again() {
+fn acknowledged_commands_are_forgotten_and_never_reapplied() {
     let mut machine = sessions(4);
     machine.apply(&entry(1, &Request::Open.encode()));
     machine.apply(&entry(2, &request(1, 1, 0, 5)));
@@ -40,7 +40,7 @@ fn what_is_acknowledged_is_forgotten_and_never_applied_again() {
 }
 
 #[test]
-fn the_session_that_no_entry_has_named_for_longest_expires() {
+fn least_recently_used_session_expires() {
     let mut machine = sessions(2);
     for index in [1, 2] {
         machine.apply(&entry(index, &Request::Open.encode()));
@@ -53,7 +53,7 @@ fn the_session_that_no_entry_has_named_for_longest_expires() {
     assert_eq!(done(machine.apply(&entry(7, &request(1, 1, 0, 5)))), 5);
 }
 
-/// What a snapshot without its table would be: the digest shows it at once, and the oracle at the next retry.
+/// The digest reveals the missing table at once, and the oracle at the next retry.
 #[test]
 fn a_snapshot_without_the_table_is_noticed() {
     let mut one = sessions(4);
@@ -72,7 +72,7 @@ fn a_snapshot_without_the_table_is_noticed() {
 }
 
 #[test]
-fn a_client_sends_again_what_waits() {
+fn client_retries_unanswered_commands() {
     let mut machine = sessions(4);
     let mut client = Client::default();
     assert_eq!(client.send(add(0, 1)), None);
@@ -96,7 +96,7 @@ fn a_client_sends_again_what_waits() {
 }
 
 #[test]
-fn a_client_waits_rather_than_get_too_far_ahead() {
+fn client_limits_its_outstanding_commands() {
     let mut client = Client::default();
     client.opened(1);
     let sent = std::iter::from_fn(|| client.send(add(0, 1))).count();
@@ -104,7 +104,7 @@ fn a_client_waits_rather_than_get_too_far_ahead() {
 }
 
 #[test]
-fn garbage_is_no_snapshot() {
+fn rejects_malformed_snapshots() {
     let mut one = sessions(4);
     for index in 1..=3 {
         one.apply(&entry(index, &Request::Open.encode()));
@@ -123,10 +123,9 @@ fn garbage_is_no_snapshot() {
 }
 
 proptest! {
-    /// Any log is answered as the oracle has it, by a replica that restarts from its snapshot now and then,
-    /// too.
+    /// For any log, replies match the oracle's, including on a replica that is restored from its snapshots.
     #[test]
-    fn sessions_are_as_the_oracle_has_it(
+    fn sessions_match_the_oracle(
         limit in 1_u32..4,
         log in prop::collection::vec((0_u8..8, 0_u64..12, 0_u64..6, 0_u64..4), 1..80),
     ) {

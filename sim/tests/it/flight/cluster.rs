@@ -162,7 +162,7 @@ fn steps(report: &FlightReport) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_cluster_records_replays_the_same_all_together_and_each_alone() {
+async fn cluster_recordings_replay_together_and_separately() {
     let cluster = busy(WHOLE).await;
     let report = replay(&cluster.dirs()).unwrap();
     assert!(report.committed >= 120 && report.leaders >= 2 && steps(&report) > 1000, "{report:?}");
@@ -180,14 +180,14 @@ async fn what_a_cluster_records_replays_the_same_all_together_and_each_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn actions_that_were_recorded_are_compared_one_by_one() {
+async fn recorded_actions_match_the_replay() {
     let cluster = busy(ACTIONS).await;
     let notes = notes::read(&cluster.segments(NodeId(1))[0]);
     assert!(notes.iter().filter(|note| matches!(notes::parse(note), Note::Action(_))).count() > 100);
     replay(&cluster.dirs()).unwrap();
 }
 
-/// The ring has forgotten the beginning; what is left replays, from wherever one begins, and whoever is missing.
+/// The ring has dropped its oldest segments. The rest replays from any segment, without the other nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ring_replays_from_any_of_its_segments() {
     for payloads in [Payloads::Kept, Payloads::LeftOut] {
@@ -227,9 +227,9 @@ async fn a_ring_replays_from_any_of_its_segments() {
     }
 }
 
-/// One node's recording without payloads beside others with them.
+/// One node records without payloads, and the others with them.
 #[tokio::test(flavor = "multi_thread")]
-async fn recordings_with_and_without_payloads_go_together() {
+async fn recordings_with_and_without_payloads_replay_together() {
     let mut cluster = Cluster::start(WHOLE).await;
     cluster.stop(NodeId(2)).await;
     cluster.how.payloads = Payloads::LeftOut;
@@ -244,9 +244,9 @@ async fn recordings_with_and_without_payloads_go_together() {
     assert_eq!(report.messages_from_elsewhere, 0, "{report:?}");
 }
 
-/// While the cluster works: copies of different moments, that go together as far as they go.
+/// The dumps are taken at different times, so they overlap only in part.
 #[tokio::test(flavor = "multi_thread")]
-async fn copies_that_were_made_while_the_nodes_ran_replay() {
+async fn dumps_from_running_nodes_replay() {
     let mut cluster = Cluster::start(SMALL).await;
     let leader = cluster.leader().await;
     let to = tempfile::tempdir().unwrap();
@@ -268,9 +268,9 @@ async fn copies_that_were_made_while_the_nodes_ran_replay() {
     }
 }
 
-/// As a killed process leaves it: wherever the file ends, what is there replays, and half a chunk is no error.
+/// A killed process can leave its file cut anywhere, even within a chunk.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recording_may_be_cut_off_anywhere() {
+async fn truncated_recording_replays() {
     let cluster = busy(WHOLE).await;
     let file = cluster.segments(NodeId(1)).pop().unwrap();
     let whole = fs::read(&file).unwrap();
@@ -284,9 +284,9 @@ async fn a_recording_may_be_cut_off_anywhere() {
     assert!(torn > 20, "{torn}");
 }
 
-/// Dropped with its runtime in the middle of writes, and started again: the next life is added.
+/// The node is dropped with its runtime during writes. Each restart adds an incarnation to the recording.
 #[test]
-fn a_node_that_is_dropped_goes_on_in_the_same_ring() {
+fn restarted_node_appends_to_the_same_ring() {
     let folder = tempfile::tempdir().unwrap();
     let store = MemoryStore::new(Membership::of_voters([NodeId(1)]));
     for life in 1..=3 {

@@ -14,7 +14,7 @@ use super::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_format_is_refused_and_the_known_ones_are_named() {
+async fn rejects_unknown_formats_and_invalid_paths() {
     let cluster = busy(WHOLE).await;
     let file = cluster.segments(NodeId(1)).remove(0);
     let whole = fs::read(&file).unwrap();
@@ -39,7 +39,7 @@ async fn another_format_is_refused_and_the_known_ones_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn garbage_is_refused_and_never_a_panic() {
+async fn corrupt_recording_is_detected_without_a_panic() {
     let cluster = busy(WHOLE).await;
     let file = cluster.segments(NodeId(2)).remove(0);
     let whole = fs::read(&file).unwrap();
@@ -61,9 +61,9 @@ async fn garbage_is_refused_and_never_a_panic() {
     assert_eq!(refused, 300);
 }
 
-/// The checksum is right, and what it covers is not what was written.
+/// The checksum is recomputed after each bit flip.
 #[tokio::test(flavor = "multi_thread")]
-async fn garbage_with_a_checksum_is_never_a_panic() {
+async fn corrupt_notes_with_a_valid_checksum_never_panic() {
     let cluster = busy(WHOLE).await;
     let file = cluster.segments(NodeId(2)).remove(0);
     let whole = read(&file);

@@ -37,7 +37,7 @@ fn first_segment(cluster: &Cluster) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_digest_or_an_input_that_was_changed_is_named_with_its_step() {
+async fn altered_digest_or_input_is_reported_with_its_step() {
     let cluster = busy(WHOLE).await;
     let file = first_segment(&cluster);
     let whole = read(&file);
@@ -61,7 +61,7 @@ async fn a_digest_or_an_input_that_was_changed_is_named_with_its_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_acknowledgement_before_its_write_is_durable_is_d2() {
+async fn acknowledgement_before_a_durable_write_violates_d2() {
     let cluster = busy(ACTIONS).await;
     let acks = |notes: &Notes, at: usize| {
         // A poll right after it, in which an acknowledgement leaves, and nothing else: what the same commit says of a vote is D1's.
@@ -86,7 +86,7 @@ async fn an_acknowledgement_before_its_write_is_durable_is_d2() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_term_that_goes_back_is_found_within_a_life_and_over_a_restart() {
+async fn detects_hard_state_regression_within_a_run_and_across_a_restart() {
     let cluster = busy(ACTIONS).await;
     let restarted = [1, 2, 3].map(NodeId).into_iter().find(|id| cluster.segments(*id).len() == 2).unwrap();
     let files = cluster.segments(restarted);

@@ -46,7 +46,7 @@ fn all_kinds() -> [Left; 4] {
 /// A killed process's writes are all visible but no more durable than before. A later process makes them
 /// durable only by syncing them.
 #[test]
-fn what_a_killed_process_has_left_is_lost_if_nobody_syncs_it() {
+fn writes_of_a_killed_process_are_not_durable_until_synced() {
     let disk = Disk::new();
     disk.create("old").unwrap();
     disk.sync().unwrap();
@@ -80,7 +80,7 @@ fn what_a_killed_process_has_left_is_lost_if_nobody_syncs_it() {
 }
 
 #[test]
-fn what_is_synced_is_there_whatever_a_crash_leaves() {
+fn synced_data_survives_any_crash() {
     for left in all_kinds() {
         let found = images(left, |disk| {
             let new = file(disk, "new", b"new");
@@ -94,7 +94,7 @@ fn what_is_synced_is_there_whatever_a_crash_leaves() {
 }
 
 #[test]
-fn bytes_without_a_sync_may_be_lost_by_the_sector_and_names_without_one_as_a_whole() {
+fn crash_loses_unsynced_data_by_sector_and_unsynced_names_whole() {
     let write = |disk: &Disk| disk.open("old").unwrap().write_at(0, &[2; 1_500]).unwrap();
     assert_eq!(images(Left::Nothing, write).first().unwrap()[0].1, [1; 1_500]);
     assert_eq!(images(Left::All, write).first().unwrap()[0].1, [2; 1_500]);
@@ -117,7 +117,7 @@ fn bytes_without_a_sync_may_be_lost_by_the_sector_and_names_without_one_as_a_who
 }
 
 #[test]
-fn a_rename_is_whole_and_changes_of_one_name_keep_their_order() {
+fn renames_are_atomic_and_ordered_per_name() {
     let replace = |disk: &Disk| {
         file(disk, "new", b"new").sync().unwrap();
         disk.rename("new", "old").unwrap();
@@ -133,7 +133,7 @@ fn a_rename_is_whole_and_changes_of_one_name_keep_their_order() {
 }
 
 #[test]
-fn what_a_failed_sync_has_lost_no_later_one_brings_back_though_reading_shows_it() {
+fn data_lost_by_a_failed_sync_stays_readable_but_not_durable() {
     let fail = |disk: &Disk| {
         let old = disk.open("old").unwrap();
         old.write_at(0, &[2; 1_500]).unwrap();
@@ -150,7 +150,7 @@ fn what_a_failed_sync_has_lost_no_later_one_brings_back_though_reading_shows_it(
 }
 
 #[test]
-fn lengths_are_kept_and_what_was_cut_off_is_zeros_when_it_comes_back() {
+fn file_lengths_persist_and_truncated_ranges_read_as_zeros() {
     let found = images(Left::All, |disk| {
         let old = disk.open("old").unwrap();
         old.set_len(1_000).unwrap();
@@ -170,7 +170,7 @@ fn lengths_are_kept_and_what_was_cut_off_is_zeros_when_it_comes_back() {
 }
 
 #[test]
-fn a_full_disk_refuses_what_needs_space_and_takes_the_rest() {
+fn full_disk_rejects_only_operations_that_need_space() {
     let disk = Disk::new();
     let old = file(&disk, "old", &[1; 100]);
     disk.set_room(Some(150));
@@ -196,7 +196,7 @@ fn a_full_disk_refuses_what_needs_space_and_takes_the_rest() {
 }
 
 #[test]
-fn faults_come_once_or_for_good_and_leave_a_part() {
+fn transient_and_permanent_faults_leave_partial_writes() {
     for for_good in [false, true] {
         let disk = Disk::new();
         let old = file(&disk, "old", &[1; 100]);
@@ -224,7 +224,7 @@ fn faults_come_once_or_for_good_and_leave_a_part() {
 }
 
 #[test]
-fn a_removed_file_is_there_for_who_has_it_open_and_marks_are_in_their_place() {
+fn removed_file_stays_readable_and_marks_keep_their_trace_order() {
     let disk = Disk::new();
     disk.record();
     let old = file(&disk, "old", b"here");
