@@ -179,7 +179,8 @@ async fn mutual_tls_verifies_both_certificates() {
     let Some(cluster) = Cluster::etcd(1, "https", &more) else { return };
     let (cert, key) = issue(&ca, "client");
     let connect = |tls: Tls| async {
-        let client = Options::new().tls(tls).timeout(Duration::from_secs(2)).connect(cluster.urls()).await?;
+        let client =
+            Options::new().tls(tls).timeout(Duration::from_millis(500)).connect(cluster.urls()).await?;
         client.run(StatusRequest {}).await.map(drop)
     };
     let good = Tls::new().ca(ca.pem()).identity(cert.clone(), key.clone());
@@ -191,10 +192,16 @@ async fn mutual_tls_verifies_both_certificates() {
 
     let none = connect(Tls::new().ca(ca.pem())).await.unwrap_err();
     assert!(none.nothing_done(), "{none:?}");
-    let other = connect(Tls::new().ca(stranger.pem()).identity(cert.clone(), key.clone())).await.unwrap_err();
-    assert!(matches!(&other, Error::Unavailable(why) if why.contains("certificate")), "{other:?}");
-    let name = connect(good.clone().server_name("elsewhere")).await.unwrap_err();
-    assert!(matches!(&name, Error::Unavailable(why) if why.contains("certificate")), "{name:?}");
+    for untrusted in
+        [Tls::new().ca(stranger.pem()).identity(cert, key), good.clone().server_name("elsewhere")]
+    {
+        // On a busy machine, the short timeout can expire before the first handshake.
+        until("the server's certificate is rejected", Duration::from_secs(30), async || {
+            let error = connect(untrusted.clone()).await.unwrap_err();
+            matches!(error, Error::Unavailable(why) if why.contains("certificate"))
+        })
+        .await;
+    }
     for wrong in [Tls::new().ca("no PEM"), good.identity("no", "PEM")] {
         assert!(matches!(connect(wrong).await, Err(Error::Configuration(_))));
     }

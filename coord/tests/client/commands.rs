@@ -71,6 +71,7 @@ fn start(urls: &[String], args: &[&str]) -> Child {
     command.kill_on_drop(true).spawn().unwrap()
 }
 
+/// Returns the exit code and the output, once every descendant that inherited stdout has exited too.
 async fn code_of(mut child: Child) -> (Option<i32>, String) {
     let (mut out, mut text) = (child.stdout.take().unwrap(), String::new());
     out.read_to_string(&mut text).await.unwrap();
@@ -101,18 +102,18 @@ async fn lease_commands_grant_renew_and_revoke(cluster: &Cluster) {
 }
 
 async fn a_lease_is_kept_alive_through_an_outage(cluster: &Cluster) {
-    let lease = ok(cluster, &["lease", "grant", "20"]).await;
+    let lease = ok(cluster, &["lease", "grant", "12"]).await;
     let proxy = Proxy::to(&cluster.urls()[0]).await;
     let args = ["lease", "keep-alive", lease.trim(), "--timeout", "1"];
     let mut keeper = start(std::slice::from_ref(&proxy.url), &args);
     let mut lines = BufReader::new(keeper.stdout.take().unwrap()).lines();
-    assert_eq!(lines.next_line().await.unwrap().unwrap(), "20");
+    assert_eq!(lines.next_line().await.unwrap().unwrap(), "12");
     proxy.set(Way::Closed);
     // In a second, which is all that a request has, there are at most ten attempts, of two connections each.
     let made = proxy.made();
     until("it goes on trying", Duration::from_secs(30), async || proxy.made() > made + 20).await;
     proxy.set(Way::Open);
-    assert_eq!(lines.next_line().await.unwrap().unwrap(), "20");
+    assert_eq!(lines.next_line().await.unwrap().unwrap(), "12");
 }
 
 async fn watch_prints_events_or_runs_a_command_for_each(cluster: &Cluster) {
@@ -209,15 +210,14 @@ async fn a_command_is_stopped_before_another_client_gets_the_lock(cluster: &Clus
         alive.display()
     );
     let args = ["lock", "a", "--ttl", "5", "--grace", "1", "--", "sh", "-c", &script];
-    let mut holder = start(std::slice::from_ref(&proxy.url), &args);
+    let holder = start(std::slice::from_ref(&proxy.url), &args);
     until("the command runs", Duration::from_secs(30), async || alive.exists()).await;
     proxy.set(Way::Silent);
     let _next = cluster.client().lock(Claim::new("a")).await.unwrap();
     let signs = || std::fs::read(&alive).unwrap().len();
     let before = signs();
-    assert_eq!(holder.wait().await.unwrap().code(), Some(4));
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(signs(), before, "somebody else has the lock, and the command runs yet");
+    assert_eq!(code_of(holder).await.0, Some(4));
+    assert_eq!(signs(), before, "the command ran while another client held the lock");
     assert!(std::fs::read_to_string(told).unwrap().starts_with("TERM\n"), "it was asked to end first");
 }
 
@@ -229,17 +229,15 @@ async fn a_command_is_stopped_when_the_lock_process_is_killed(cluster: &Cluster)
         "(trap '' TERM; while true; do echo >> {}; sleep 0.01; done) & trap 'echo told; exit' TERM; while true; do sleep 0.05; done",
         alive.display()
     );
-    let args = ["lock", "a", "--ttl", "8", "--grace", "1", "--", "sh", "-c", &script];
-    let mut holder = start(&cluster.urls(), &args);
+    let args = ["lock", "a", "--ttl", "5", "--grace", "1", "--", "sh", "-c", &script];
+    let holder = start(&cluster.urls(), &args);
     until("the command runs", Duration::from_secs(30), async || alive.exists()).await;
     signal(holder.id().unwrap(), "KILL");
     let _next = cluster.client().lock("a").await.unwrap();
     let signs = || std::fs::read(&alive).unwrap().len();
     let before = signs();
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(signs(), before, "somebody else has the lock, and the command runs yet");
-    let mut text = String::new();
-    holder.stdout.take().unwrap().read_to_string(&mut text).await.unwrap();
+    let (_, text) = code_of(holder).await;
+    assert_eq!(signs(), before, "the command ran while another client held the lock");
     assert_eq!(text, "told\n", "it was asked to end first");
 }
 

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use quorate_coord::{client::Put, pb::etcdserverpb::LeaseRevokeRequest};
+use quorate_coord::{
+    client::Put,
+    pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest},
+};
 use tokio::time::sleep;
 
 use crate::{
@@ -28,7 +31,13 @@ async fn a_lease_is_renewed_until_it_is_dropped_or_revoked(cluster: &Cluster) {
     assert!(kept.ttl() >= TTL && kept.remaining() <= kept.ttl());
     client.run(Put::new("kept", "").lease(kept.id())).await.unwrap();
     client.run(Put::new("dropped", "").lease(dropped.id())).await.unwrap();
-    sleep(3 * kept.ttl()).await;
+    // A lease that is not renewed shows when two TTLs have passed on the cluster's clock.
+    let timer = client.run(LeaseGrantRequest { id: 0, ttl: 2 * kept.ttl().as_secs() as i64 }).await.unwrap();
+    client.run(Put::new("timer", "").lease(timer.id)).await.unwrap();
+    until("the timer expires", Duration::from_secs(60), async || {
+        client.get("timer").await.unwrap().is_none()
+    })
+    .await;
     assert!(client.get("kept").await.unwrap().is_some());
     let other = dropped.clone();
     drop(dropped);
@@ -66,10 +75,11 @@ async fn remaining_time_counts_from_when_the_renewal_was_sent(cluster: &Cluster)
     other.run(Put::new("a", "").lease(lease.id())).await.unwrap();
     // Renewals succeed, but their answers come a second later.
     proxy.set(Way::Late);
-    sleep(2 * lease.ttl()).await;
-    let mut before = lease.remaining();
-    let renewed = async || std::mem::replace(&mut before, lease.remaining()) < lease.remaining();
-    until("it is renewed once more", 2 * lease.ttl(), renewed).await;
+    for _ in 0..3 {
+        let mut before = lease.remaining();
+        let renewed = async || std::mem::replace(&mut before, lease.remaining()) < lease.remaining();
+        until("the lease is renewed", 2 * lease.ttl(), renewed).await;
+    }
     assert!(lease.remaining() <= lease.ttl() - Duration::from_secs(1), "{:?}", lease.remaining());
     // It has a connection of its own for that, which no other request can hold up.
     assert_eq!(proxy.made(), 2);

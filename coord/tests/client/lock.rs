@@ -90,12 +90,12 @@ async fn a_waiter_rejoins_the_queue_after_an_outage(cluster: &Cluster) {
     let client = Options::new().timeout(limit).connect_lazy([proxy.url.clone()]).unwrap();
     let waits = tokio::spawn(async move { client.lock(Claim::new("a").ttl(limit)).await });
     waiting(&other, "a/", 2).await;
-    // Its place is there before it knows: only then it waits.
-    sleep(limit / 4).await;
-    // It lasts for longer than its place in the queue, and then for longer than a request.
+    // The key exists before the waiter knows it. The waiter then opens a second connection, for watches and renewals.
+    until("the waiter has joined the queue", LONG, async || proxy.made() >= 2).await;
+    // The outage outlasts the waiter's lease, and then a request timeout.
     proxy.set(Way::Silent);
     waiting(&other, "a/", 1).await;
-    sleep(3 * limit).await;
+    sleep(2 * limit).await;
     assert!(!waits.is_finished());
     proxy.set(Way::Open);
     waiting(&other, "a/", 2).await;

@@ -138,8 +138,6 @@ async fn a_send_with_a_lost_response_is_not_repeated() {
         proxy.set(Way::Late);
         let lose_response = async {
             until("the message arrives", LIMIT, async || jobs.info().await.unwrap().ready > 0).await;
-            proxy.set(Way::Silent);
-            sleep(Duration::from_millis(1100)).await;
             proxy.cut().await;
         };
         let (sent, ()) = tokio::join!(queue.send("once"), lose_response);

@@ -25,7 +25,7 @@ pub(crate) enum Way {
     Late,
     /// They are there, and nothing comes through.
     Silent,
-    /// They end, and new ones end at once.
+    /// They end, and lose what has not been delivered. New ones end at once.
     Closed,
 }
 
@@ -94,7 +94,7 @@ async fn pass(
 ) {
     let (due, mut chunks) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
     let seen = way.clone();
-    tokio::spawn(async move {
+    let writer = tokio::spawn(async move {
         while let Some((due, chunk)) = chunks.recv().await {
             sleep_until(due).await;
             // What had been read before it became silent doesn't come through either.
@@ -115,7 +115,10 @@ async fn pass(
                     return;
                 }
             }
-            () = std::future::ready(()), if now == Way::Closed => return,
+            () = std::future::ready(()), if now == Way::Closed => {
+                writer.abort();
+                return;
+            }
         }
     }
 }

@@ -14,8 +14,8 @@ use quorate_coord::{
             AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest, AuthenticateRequest,
             CompactionRequest, HashKvRequest, HashRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
             MemberListRequest, MemberRemoveRequest, PutRequest, RangeRequest, SnapshotRequest, StatusRequest,
-            WatchRequest, auth_client::AuthClient, lease_client::LeaseClient, watch_client::WatchClient,
-            watch_request::RequestUnion,
+            WatchRequest, auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient,
+            watch_client::WatchClient, watch_request::RequestUnion,
         },
         v3electionpb::{LeaderRequest, election_client::ElectionClient},
     },
@@ -24,6 +24,7 @@ use quorate_core::NodeId;
 use quorate_runtime_tokio::MemoryNetwork;
 use tokio::{net::TcpListener, task::JoinSet, time::sleep};
 use tonic::{Code, Request, Status, transport::Channel};
+use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use crate::{
     support::{Served, alone, bytes, get, leader, op, put, serve_at, start, stop, txn, within},
@@ -330,11 +331,16 @@ async fn a_token_is_valid_on_a_node_that_lags_behind_its_user() {
     auth.user_add(with(&root, user("bob", "bob"))).await.unwrap();
     auth.user_grant_role(with(&root, grant("bob", "a"))).await.unwrap();
     let bob = login(&mut auth, "bob", "bob").await.unwrap();
-    let (mut kv, token) = (far.kv().await, bob.clone());
-    let waits = tokio::spawn(async move { kv.range(with(&token, stale)).await.map(drop) });
-    sleep(Duration::from_millis(50)).await;
-    network.heal();
-    within(waits).await.unwrap().unwrap();
+    let channel = far.channel().await;
+    let mut kv = KvClient::new(channel.clone());
+    let heal = async {
+        // The connection is ordered, so this response shows that the node has received the read.
+        let check = HealthCheckRequest { service: "etcdserverpb.KV".to_owned() };
+        HealthClient::new(channel).check(check).await.unwrap();
+        network.heal();
+    };
+    let (read, ()) = tokio::join!(within(kv.range(with(&bob, stale))), heal);
+    read.unwrap();
     far.kv().await.put(with(&bob, put("a", "2"))).await.unwrap();
     stop(nodes).await;
 }

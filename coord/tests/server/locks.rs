@@ -128,7 +128,13 @@ async fn a_client_that_rejoins_keeps_its_abandoned_key() {
         network.isolate(NodeId(far));
     }
     let (second, ()) = tokio::join!(lock(near, "l", two), async {
-        sleep(Duration::from_millis(300)).await;
+        let mut kv = near.kv().await;
+        let key = get(&format!("l/{two:x}"));
+        // Rejoining rewrites the key.
+        until("the client has rejoined", async || {
+            kv.range(key.clone()).await.unwrap().into_inner().kvs[0].version > 1
+        })
+        .await;
         unlock(near, &first).await;
     });
     second.unwrap();
