@@ -13,10 +13,14 @@ use quorate_coord::{
         },
     },
 };
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tokio::time::sleep;
 
-use crate::{common::until, proxy::Proxy, support::Cluster};
+use crate::{
+    common::until,
+    proxy::Proxy,
+    support::Cluster,
+    tls::{authority, issue},
+};
 
 against_both! {
     logs_in_again_when_its_token_is_rejected(1);
@@ -150,23 +154,12 @@ async fn a_token_that_has_expired_is_replaced() {
 async fn mutual_tls_verifies_both_certificates() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name).display().to_string();
-    let authority = |name: &str| {
-        let mut params = CertificateParams::new(vec![]).unwrap();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(rcgen::DnType::CommonName, name);
-        CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
-    };
-    let (ca, stranger) = (authority("ours"), authority("another's"));
-    let issue = |ca: &CertifiedIssuer<'_, KeyPair>, name: &str| {
-        let key = KeyPair::generate().unwrap();
-        let params = CertificateParams::new(vec![name.to_owned()]).unwrap();
-        (params.signed_by(&key, ca).unwrap().pem(), key.serialize_pem())
-    };
-    let (cert, key) = issue(&ca, "127.0.0.1");
-    for (name, text) in [("ca.pem", &ca.pem()), ("cert.pem", &cert), ("key.pem", &key)] {
-        fs::write(file(name), text).unwrap();
+    let (ca, stranger) = (authority("ours", 365), authority("another", 365));
+    fs::write(file("ca.pem"), ca.pem()).unwrap();
+    for name in ["server", "client"] {
+        issue(&ca, dir.path(), name, 365);
     }
-    let (ca_file, cert_file, key_file) = (file("ca.pem"), file("cert.pem"), file("key.pem"));
+    let (ca_file, cert_file, key_file) = (file("ca.pem"), file("server.pem"), file("server.key"));
     let more = [
         "--client-cert-auth",
         "--trusted-ca-file",
@@ -177,7 +170,7 @@ async fn mutual_tls_verifies_both_certificates() {
         &key_file,
     ];
     let Some(cluster) = Cluster::etcd(1, "https", &more) else { return };
-    let (cert, key) = issue(&ca, "client");
+    let [cert, key] = ["client.pem", "client.key"].map(|name| fs::read(file(name)).unwrap());
     let connect = |tls: Tls| async {
         let client =
             Options::new().tls(tls).timeout(Duration::from_millis(500)).connect(cluster.urls()).await?;

@@ -37,4 +37,7 @@ mod proxy;
 #[allow(dead_code, unused_imports, reason = "the tests of the server use the rest")]
 mod server;
 mod support;
+#[path = "../process/tls.rs"]
+#[allow(dead_code, reason = "the process tests use the rest")]
+mod tls;
 mod watch;

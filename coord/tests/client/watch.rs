@@ -60,10 +60,8 @@ async fn events_are_filtered_and_grouped_by_revision(cluster: &Cluster) {
 async fn a_watch_starts_at_the_requested_revision(cluster: &Cluster) {
     let client = cluster.client();
     let first = client.put("a", "1").await.unwrap();
-    for n in 2..=3000 {
-        if n > 2990 || n % 100 == 0 {
-            client.put("a", n.to_string()).await.unwrap();
-        }
+    for n in 2..=40 {
+        client.put("a", n.to_string()).await.unwrap();
     }
     let mut watcher = client.watch(Watch::key("a").from_revision(first)).await.unwrap();
     assert_eq!(watcher.from_revision(), first);

@@ -20,15 +20,15 @@ use quorate_coord::{
         },
     },
 };
-use quorate_core::{Entry, EntryKind, Index, LogId, StateMachine as _, Term};
+use quorate_core::StateMachine as _;
 
-use crate::support::{bytes, delete, get, op, put, range, txn, within};
+use crate::support::{bytes, delete, entry, get, op, put, range, snapshot, txn, within};
 
-fn secret(text: &str) -> Option<Secret> {
+pub(crate) fn secret(text: &str) -> Option<Secret> {
     Some(Secret { bytes: bytes(text) })
 }
 
-fn enable() -> Change {
+pub(crate) fn enable() -> Change {
     Change::Enable(AuthEnable { token_key: secret("key") })
 }
 
@@ -36,7 +36,7 @@ fn disable() -> Change {
     Change::Disable(AuthDisableRequest {})
 }
 
-fn add_user(name: &str) -> Change {
+pub(crate) fn add_user(name: &str) -> Change {
     Change::UserAdd(UserAdd { name: name.into(), password: secret("hash"), no_password: false })
 }
 
@@ -44,11 +44,11 @@ fn delete_user(name: &str) -> Change {
     Change::UserDelete(AuthUserDeleteRequest { name: name.into() })
 }
 
-fn change_password(name: &str) -> Change {
+pub(crate) fn change_password(name: &str) -> Change {
     Change::UserPassword(UserPassword { name: name.into(), password: secret("another") })
 }
 
-fn grant_role(user: &str, role: &str) -> Change {
+pub(crate) fn grant_role(user: &str, role: &str) -> Change {
     Change::UserGrantRole(AuthUserGrantRoleRequest { user: user.into(), role: role.into() })
 }
 
@@ -56,7 +56,7 @@ fn revoke_role(user: &str, role: &str) -> Change {
     Change::UserRevokeRole(AuthUserRevokeRoleRequest { name: user.into(), role: role.into() })
 }
 
-fn add_role(name: &str) -> Change {
+pub(crate) fn add_role(name: &str) -> Change {
     Change::RoleAdd(AuthRoleAddRequest { name: name.into() })
 }
 
@@ -68,7 +68,7 @@ fn permission(kind: Type, key: &str, range_end: &str) -> Permission {
     Permission { perm_type: kind.into(), key: bytes(key), range_end: bytes(range_end) }
 }
 
-fn grant(role: &str, kind: Type, key: &str, range_end: &str) -> Change {
+pub(crate) fn grant(role: &str, kind: Type, key: &str, range_end: &str) -> Change {
     let perm = Some(permission(kind, key, range_end));
     Change::RoleGrantPermission(AuthRoleGrantPermissionRequest { name: role.into(), perm })
 }
@@ -78,25 +78,20 @@ fn revoke(role: &str, key: &str, range_end: &str) -> Change {
     Change::RoleRevokePermission(AuthRoleRevokePermissionRequest { role: role.into(), key, range_end })
 }
 
-fn command(change: Change) -> Command {
+pub(crate) fn command(change: Change) -> Command {
     Command::Auth(AuthChange { change: Some(change) })
 }
 
-/// Who that is now.
-fn author(machine: &Machine, user: &str) -> Author {
+/// Returns the user as of the current auth revision.
+pub(crate) fn author(machine: &Machine, user: &str) -> Author {
     Author { user: user.into(), revision: machine.auth_revision() }
 }
 
-/// As `user`, by way of the log; a refusal changes nothing and can travel.
-fn ask(machine: &mut Machine, user: &str, command: Command) -> Result<(), KvError> {
+/// Applies a command as `user`. Checks that the reply survives encoding and that an error changes nothing.
+pub(crate) fn ask(machine: &mut Machine, user: &str, command: Command) -> Result<(), KvError> {
     let author = if user.is_empty() { Author::default() } else { author(machine, user) };
-    let entry = Entry {
-        id: LogId::new(Term(1), Index(1)),
-        kind: EntryKind::Command,
-        payload: command.encode_as(author),
-    };
     let before = machine.clone();
-    let reply = machine.apply(&entry);
+    let reply = machine.apply(&entry(command.encode_as(author)));
     assert_eq!(Reply::try_from(Bytes::from(reply.clone())), Ok(reply.clone()));
     if reply.result.is_err() {
         assert_eq!(*machine, before);
@@ -468,17 +463,12 @@ proptest! {
     fn users_survive_a_snapshot(changes in vec(a_change(), 0..40), more in vec(a_change(), 0..10)) {
         let mut machine = Machine::new();
         changes.into_iter().for_each(|change| drop(ask(&mut machine, "root", command(change))));
-        let write = |machine: &Machine| {
-            let mut bytes = Vec::new();
-            machine.freeze().unwrap().write(&mut bytes).unwrap();
-            bytes
-        };
-        let mut other = Machine::read_snapshot(&mut &write(&machine)[..]).unwrap();
+        let mut other = Machine::read_snapshot(&mut &snapshot(&machine)[..]).unwrap();
         for change in more {
             let answers = [&mut machine, &mut other].map(|machine| ask(machine, "root", command(change.clone())));
             prop_assert_eq!(&answers[0], &answers[1]);
         }
-        prop_assert_eq!(write(&machine), write(&other));
+        prop_assert_eq!(snapshot(&machine), snapshot(&other));
         prop_assert_eq!(machine, other);
     }
 }
@@ -505,8 +495,7 @@ fn a_change() -> impl Strategy<Value = Change> {
 
 #[test]
 fn rejects_snapshots_with_invalid_users_or_roles() {
-    let mut empty = Vec::new();
-    Machine::new().freeze().unwrap().write(&mut empty).unwrap();
+    let empty = snapshot(&Machine::new());
     // The length of this part, which is empty, and the digest.
     let before = &empty[..empty.len() - 12];
     let read = |state: &AuthState| {

@@ -7,19 +7,15 @@ use quorate_coord::{
     },
     pb::etcdserverpb::{
         CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-        compare::{CompareTarget, TargetUnion},
     },
 };
-use quorate_core::{Entry, EntryKind, Index, LogId, StateMachine as _, Term};
+use quorate_core::StateMachine as _;
 
-use crate::support::{bytes, delete, get, op, put, range, txn, txn_if};
+use crate::support::{bytes, delete, entry, get, op, put, range, txn, txn_if};
 
 #[test]
 fn only_commands_of_a_few_keys_are_brief() {
-    let is_brief = |command: Command| {
-        let id = LogId::new(Term(1), Index(1));
-        Machine::new().is_brief(&Entry { id, kind: EntryKind::Command, payload: command.encode() })
-    };
+    let is_brief = |command: Command| Machine::new().is_brief(&entry(command.encode()));
     for brief in [
         Command::Put(put("a", "1")),
         Command::DeleteRange(delete("a", "")),
@@ -45,13 +41,9 @@ fn only_commands_of_a_few_keys_are_brief() {
 fn a_small_write_stays_inline_while_a_view_is_held() {
     let mut machine = Machine::new();
     assert!(machine.apply_command(Command::Put(put("a", "1"))).result.is_ok());
-    let entry = |command: Command| {
-        let id = LogId::new(Term(1), Index(2));
-        Entry { id, kind: EntryKind::Command, payload: command.encode() }
-    };
-    let changes = [Command::Put(put("a", "2")), Command::Txn(txn([op(delete("a", ""))]))].map(entry);
+    let changes = [Command::Put(put("a", "2")), Command::Txn(txn([op(delete("a", ""))]))];
     let _view = machine.clone();
-    assert!(changes.iter().all(|change| machine.is_brief(change)));
+    assert!(changes.into_iter().all(|change| machine.is_brief(&entry(change.encode()))));
 }
 
 #[test]
@@ -182,12 +174,7 @@ fn classifies_read_only_and_serializable_transactions() {
     assert!(!is_read_only(&no) && !is_serializable(&no));
     no.failure = vec![op(txn([op(delete("a", ""))]))];
     assert!(!is_read_only(&no));
-    let compare = Compare {
-        key: bytes("a"),
-        target: CompareTarget::Version.into(),
-        target_union: Some(TargetUnion::Version(1)),
-        ..Compare::default()
-    };
+    let compare = Compare::version("a").equals(1_i64);
     let only_compares = TxnRequest { compare: vec![compare], ..TxnRequest::default() };
     assert!(is_read_only(&only_compares) && !is_serializable(&only_compares));
 }

@@ -16,7 +16,7 @@ use quorate_core::{
     ChangeOp, Entry, EntryKind, Index, LogId, Membership, MembershipChange, NodeId, StateMachine as _, Term,
 };
 
-use crate::support::put;
+use crate::support::{put, snapshot};
 
 const CLUSTER: u64 = 0xc1;
 
@@ -265,9 +265,7 @@ fn from_version_3_leases_end_in_steps_that_survive_a_snapshot() {
     let mut machine = after_mass_expiry(3);
     assert_eq!(machine.leases(), Vec::from_iter(501..=1_200));
     assert_eq!(machine.lease(501).unwrap().remaining, 0);
-    let mut snapshot = Vec::new();
-    machine.freeze().unwrap().write(&mut snapshot).unwrap();
-    let mut restored = Machine::read_snapshot(&mut &snapshot[..]).unwrap();
+    let mut restored = Machine::read_snapshot(&mut &snapshot(&machine)[..]).unwrap();
     for replica in [&mut machine, &mut restored] {
         // An overdue lease still has its keys, so its holder may keep it.
         replica.apply_command(Command::LeaseRenew(LeaseRenewal { ids: vec![600] }));
@@ -307,8 +305,7 @@ proptest! {
             match what {
                 0 => {
                     // Upgraded: it comes back from a snapshot.
-                    let mut state = Vec::new();
-                    replicas[id].freeze().unwrap().write(&mut state).unwrap();
+                    let state = snapshot(&replicas[id]);
                     replicas[id] = Machine::of_release(next);
                     replicas[id].restore(&mut &state[..]).unwrap();
                     knows[id] = next;
@@ -366,8 +363,7 @@ fn an_older_release_stops_at_an_unsupported_cluster_version() {
         )),
         "{why}"
     );
-    let mut state = Vec::new();
-    log.machine.freeze().unwrap().write(&mut state).unwrap();
+    let state = snapshot(&log.machine);
     assert!(Machine::new().restore(&mut &state[..]).is_err());
     Machine::of_release(9).restore(&mut &state[..]).unwrap();
 }

@@ -17,9 +17,9 @@ use quorate_coord::{
         mvccpb::{Event, KeyValue},
     },
 };
-use quorate_core::{Entry, EntryKind, Index, LogId, StateMachine as _, Term};
+use quorate_core::StateMachine as _;
 
-use crate::support::within;
+use crate::support::{entry, within};
 
 type Keys = BTreeMap<Bytes, KeyValue>;
 
@@ -604,12 +604,7 @@ proptest! {
     #[test]
     fn arbitrary_payloads_get_a_reply_and_never_panic(payload in vec(any::<u8>(), 0..64)) {
         let mut machine = Machine::new();
-        let entry = Entry {
-            id: LogId::new(Term(1), Index(1)),
-            kind: EntryKind::Command,
-            payload: payload.into(),
-        };
-        let reply = machine.apply(&entry);
+        let reply = machine.apply(&entry(payload));
         prop_assert_eq!(reply.revision, machine.revision());
         prop_assert_eq!(Reply::try_from(Bytes::from(reply.clone())), Ok(reply));
     }

@@ -13,9 +13,9 @@ use quorate_coord::{
         },
     },
 };
-use quorate_core::{Entry, EntryKind, Frozen as _, Index, LogId, StateMachine as _, Term};
+use quorate_core::StateMachine as _;
 
-use crate::support::bytes;
+use crate::support::{bytes, entry, snapshot};
 
 #[derive(Clone)]
 pub(crate) struct Replica {
@@ -58,7 +58,7 @@ impl Replica {
 
     pub(crate) fn execute(&mut self, request: ExecuteRequest) -> Result<ExecuteResponse, KvError> {
         let payload = request.into_command(self.author.clone(), 1_000 + self.machine.now(), self.quota);
-        let entry = Entry { id: LogId::new(Term(1), Index(1)), kind: EntryKind::Command, payload };
+        let entry = entry(payload);
         let mut follower = self.machine.clone();
         follower.apply_unheard(&entry);
         let reply = self.machine.apply(&entry);
@@ -100,9 +100,7 @@ impl Replica {
     }
 
     pub(crate) fn snapshot(&self) -> Vec<u8> {
-        let mut snapshot = Vec::new();
-        self.machine.write(&mut snapshot).unwrap();
-        snapshot
+        snapshot(&self.machine)
     }
 }
 

@@ -103,12 +103,7 @@ fn sorted_by_each_target_in_each_order() {
 
 #[test]
 fn a_limit_applies_after_sorting() {
-    let request = RangeRequest {
-        sort_target: SortTarget::Mod.into(),
-        sort_order: SortOrder::Descend.into(),
-        limit: 1,
-        ..all()
-    };
+    let request = all().descending(SortTarget::Mod).limit(1);
     let found = store().range(&request);
     assert_eq!((found.kvs[0].key.as_ref(), found.more, found.count), (&b"c"[..], true, 4));
 }

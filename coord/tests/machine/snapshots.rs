@@ -21,15 +21,8 @@ use quorate_core::{
 
 use crate::{
     model::{a_command, on_time},
-    support::{Asked, delete, op, put},
+    support::{Asked, delete, op, put, snapshot},
 };
-
-/// The snapshot of this state.
-fn write(machine: &Machine) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    machine.freeze().unwrap().write(&mut bytes).unwrap();
-    bytes
-}
 
 fn read(mut bytes: &[u8]) -> Result<Machine, RestoreError> {
     let machine = Machine::read_snapshot(&mut bytes)?;
@@ -134,17 +127,17 @@ proptest! {
             prop_assert_eq!(other.apply_command(command), reply);
             prop_assert_eq!(&*other, &one);
         }
-        prop_assert_eq!(&restore(&write(&one)), &one);
+        prop_assert_eq!(&restore(&snapshot(&one)), &one);
         if let Some(other) = other {
             prop_assert_eq!((other.digest(), other.bytes()), (one.digest(), one.bytes()));
-            prop_assert_eq!(write(&other), write(&one), "equal states have equal bytes");
+            prop_assert_eq!(snapshot(&other), snapshot(&one), "equal states have equal bytes");
         }
     }
 
     /// Arbitrary input must neither panic nor cause a huge allocation.
     #[test]
     fn rejects_arbitrary_bytes_as_a_snapshot(mut bytes in vec(any::<u8>(), 0..200), head in 0_usize..80) {
-        let good = write(&sample().0);
+        let good = snapshot(&sample().0);
         let head = head.min(good.len());
         bytes.splice(0..0, good[..head].iter().copied());
         if bytes != good {
@@ -170,7 +163,7 @@ proptest! {
             machine.apply_command(txn(puts(&keys_in_order)));
             machine.apply_command(Command::Compact(CompactionRequest { revision: 3, physical: false }));
         }
-        prop_assert_eq!(write(&one), write(&other));
+        prop_assert_eq!(snapshot(&one), snapshot(&other));
         prop_assert_eq!(one, other);
     }
 }
@@ -178,7 +171,7 @@ proptest! {
 #[test]
 fn every_truncation_and_every_flipped_bit_is_noticed() {
     let machine = sample().0;
-    let good = write(&machine);
+    let good = snapshot(&machine);
     assert_eq!(read(&good).unwrap(), machine);
     for len in 0..good.len() {
         let error = read(&good[..len]).unwrap_err();
@@ -202,7 +195,7 @@ fn every_truncation_and_every_flipped_bit_is_noticed() {
 
 #[test]
 fn an_unsupported_format_error_names_the_supported_range() {
-    let mut other = write(&Machine::new());
+    let mut other = snapshot(&Machine::new());
     other[8..12].copy_from_slice(&5_u32.to_le_bytes());
     let error = read(&other).unwrap_err();
     assert!(matches!(error, RestoreError::Version(5)));
@@ -278,7 +271,7 @@ fn the_snapshot_bytes_match_the_documented_format() {
     // Neither members, nor alarms, nor users.
     add(&[0; 12]);
     add(&asked.0.digest().to_le_bytes());
-    assert_eq!(write(&asked.0), expected);
+    assert_eq!(snapshot(&asked.0), expected);
 }
 
 fn numbers(bytes: &mut Vec<u8>, numbers: &[i64]) {
@@ -383,5 +376,5 @@ fn chunks_are_neither_tiny_nor_huge() {
     let total: usize = sizes.0.iter().sum();
     assert!(total > 3_000_000 && sizes.0.len() < 100, "{} chunks", sizes.0.len());
     assert!(sizes.0.iter().all(|size| *size < 128 << 10), "{:?}", sizes.0.iter().max());
-    assert_eq!(read(&write(&asked.0)).unwrap(), asked.0);
+    assert_eq!(read(&snapshot(&asked.0)).unwrap(), asked.0);
 }

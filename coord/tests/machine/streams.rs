@@ -13,11 +13,11 @@ use quorate_coord::{
         outcome::Result as Done, queue_operation::Action as Queue, stream_operation::Action, trim::Keep,
     },
 };
-use quorate_core::{Entry, EntryKind, Index, LogId, StateMachine as _, Term};
+use quorate_core::StateMachine as _;
 
 use crate::{
     queues::{self, Replica},
-    support::{bytes, put},
+    support::{bytes, entry, put},
     transactions::act_as_ann,
 };
 
@@ -45,8 +45,7 @@ impl Streams {
     fn pipeline(&mut self, operations: Vec<StreamOperation>) -> Vec<Outcome> {
         let Replica { machine, author, quota } = &mut self.replica;
         let payload = request(operations).into_command(author.clone(), self.time_ms, *quota);
-        let entry = Entry { id: LogId::new(Term(1), Index(1)), kind: EntryKind::Command, payload };
-        outcomes(ExecuteResponse::from_reply(machine.apply(&entry)).unwrap())
+        outcomes(ExecuteResponse::from_reply(machine.apply(&entry(payload))).unwrap())
     }
 
     /// Returns the answer if it needs no log entry.
@@ -334,10 +333,7 @@ fn expired_streams_are_deleted_in_steps() {
     let left = [1499, 1500, 1500].map(|time_ms| {
         let payload =
             MessagingCommand { expires_streams: true, time_ms, ..MessagingCommand::default() }.into_payload();
-        machine
-            .apply(&Entry { id: LogId::new(Term(1), Index(1)), kind: EntryKind::Command, payload })
-            .result
-            .unwrap();
+        machine.apply(&entry(payload)).result.unwrap();
         (machine.streams().count(), machine.next_stream_expiry())
     });
     assert_eq!(left, [(150, Some(1500)), (50, Some(1500)), (2, Some(1501))]);
@@ -353,8 +349,7 @@ fn a_read_stops_at_its_allowance_and_a_rehearsal_measures_it() {
     let allowance_bytes = measured[1].bytes / 10;
     let payload = MessagingCommand { request: Some(read), allowance_bytes, ..MessagingCommand::default() }
         .into_payload();
-    let reply =
-        machine.apply(&Entry { id: LogId::new(Term(1), Index(1)), kind: EntryKind::Command, payload });
+    let reply = machine.apply(&entry(payload));
     let result = outcomes(ExecuteResponse::from_reply(reply).unwrap()).remove(0).unwrap();
     assert_eq!((result.entries.len(), result.more, streams.backlog()), (10, true, (90, 10)));
 }

@@ -1,5 +1,6 @@
 //! A test state machine, and the request builders.
 
+use bytes::Bytes;
 use quorate_coord::{
     machine::{Command, KvError, Machine, Reply, Response},
     pb::{
@@ -10,6 +11,7 @@ use quorate_coord::{
         mvccpb::KeyValue,
     },
 };
+use quorate_core::{Entry, EntryKind, Index, LogId, StateMachine as _, Term};
 
 pub(crate) use crate::requests::*;
 
@@ -78,6 +80,17 @@ impl Asked {
     pub(crate) fn value(&self, key: &str) -> Option<String> {
         self.kv(key).map(|kv| String::from_utf8(kv.value.to_vec()).unwrap())
     }
+}
+
+/// Wraps an encoded command in a log entry.
+pub(crate) fn entry(payload: impl Into<Bytes>) -> Entry {
+    Entry { id: LogId::new(Term(1), Index(1)), kind: EntryKind::Command, payload: payload.into() }
+}
+
+pub(crate) fn snapshot(machine: &Machine) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    machine.freeze().unwrap().write(&mut bytes).unwrap();
+    bytes
 }
 
 /// (create_revision, mod_revision, version).

@@ -3,12 +3,9 @@
 use quorate_coord::{
     machine::{AuthError, Command, KvError, Machine},
     pb::{
-        authpb::{Permission, permission::Type},
-        command::{AuthChange, AuthEnable, Author, Secret, UserAdd, UserPassword, auth_change::Change},
-        etcdserverpb::{
-            AlarmRequest, AlarmType, AuthRoleAddRequest, AuthRoleGrantPermissionRequest,
-            AuthUserGrantRoleRequest, Compare, PutRequest, alarm_request::AlarmAction, compare::TargetUnion,
-        },
+        authpb::permission::Type,
+        command::Author,
+        etcdserverpb::{AlarmRequest, AlarmType, Compare, PutRequest, alarm_request::AlarmAction},
         messaging::{
             AccessKeyOperation, ExecuteRequest, ListQueues, Operation, Receive, access_key_operation,
             failure::Code, operation::Target, outcome::Result as Done, queue_operation::Action,
@@ -17,8 +14,9 @@ use quorate_coord::{
 };
 
 use crate::{
+    auth::{add_role, add_user, ask, author, change_password, command, enable, grant, grant_role, secret},
     queues::{Replica, acknowledge, create, dead_letters_to, on, plain, request, send},
-    support::{bytes, get, op, put, txn, txn_if},
+    support::{get, op, put, txn, txn_if},
 };
 
 #[test]
@@ -26,12 +24,8 @@ fn a_transaction_takes_effect_whole_or_not_at_all() {
     let mut replica = Replica::with(&[("in", plain()), ("out", plain())]);
     replica.run("in", send("task")).unwrap();
     let (stale, current) = (replica.receive("in", 1, 0).remove(0), replica.receive("in", 1, 30).remove(0));
-    let finish = |version, message, lease| {
-        let holds = Compare {
-            key: "lock".into(),
-            target_union: Some(TargetUnion::Version(version)),
-            ..Compare::default()
-        };
+    let finish = |version: i64, message, lease| {
+        let holds = Compare::version("lock").equals(version);
         let keys = Some(txn_if(holds, vec![op(PutRequest { lease, ..put("result", "1") })], vec![]));
         ExecuteRequest { keys, ..request([on("out", send("done")), on("in", acknowledge(message))]) }
     };
@@ -77,39 +71,21 @@ fn the_key_quota_does_not_block_queues_but_corruption_does() {
     assert_eq!(replica.execute(request([on("q", send("c"))])), Err(KvError::Corrupt));
 }
 
-fn secret() -> Option<Secret> {
-    Some(Secret { bytes: "secret".into() })
-}
-
-fn change_auth(machine: &mut Machine, change: Change) {
-    machine
-        .apply_as(Some(&author(machine, "root")), Command::Auth(AuthChange { change: Some(change) }))
-        .result
-        .unwrap();
-}
-
-fn author(machine: &Machine, user: &str) -> Author {
-    Author { user: user.into(), revision: machine.auth_revision() }
-}
-
 /// Enables authentication, and makes the replica act as `ann`. Under `prefix`, she may only read "read", only
 /// write "write", and use "both". She may also write the keys in `more`.
 pub(crate) fn act_as_ann(replica: &mut Replica, prefix: &str, more: &[&str]) {
-    let mut changes = vec![Change::RoleAdd(AuthRoleAddRequest { name: "ann".into() })];
+    let mut changes = vec![add_role("ann")];
     for name in ["root", "ann"] {
-        changes.push(Change::UserAdd(UserAdd { name: name.into(), password: secret(), no_password: false }));
-        changes
-            .push(Change::UserGrantRole(AuthUserGrantRoleRequest { user: name.into(), role: name.into() }));
+        changes.extend([add_user(name), grant_role(name, name)]);
     }
-    let kinds = [("read", Type::Read), ("write", Type::Write), ("both", Type::Readwrite)];
-    let named = kinds.map(|(name, kind)| (bytes(&format!("{prefix}{name}")), kind));
-    for (key, kind) in named.into_iter().chain(more.iter().map(|key| (bytes(key), Type::Write))) {
-        let perm = Some(Permission { perm_type: kind.into(), key, range_end: bytes("") });
-        changes
-            .push(Change::RoleGrantPermission(AuthRoleGrantPermissionRequest { name: "ann".into(), perm }));
+    for (name, kind) in [("read", Type::Read), ("write", Type::Write), ("both", Type::Readwrite)] {
+        changes.push(grant("ann", kind, &format!("{prefix}{name}"), ""));
     }
-    changes.push(Change::Enable(AuthEnable { token_key: secret() }));
-    changes.into_iter().for_each(|change| change_auth(&mut replica.machine, change));
+    changes.extend(more.iter().map(|key| grant("ann", Type::Write, key, "")));
+    changes.push(enable());
+    for change in changes {
+        ask(&mut replica.machine, "root", command(change)).unwrap();
+    }
     replica.author = author(&replica.machine, "ann");
 }
 
@@ -151,8 +127,12 @@ fn update(create: Action) -> Action {
 fn an_access_key_belongs_to_its_user_and_ends_with_the_password() {
     use access_key_operation::Action::{Create, Delete, List};
     let run = |replica: &mut Replica, action: access_key_operation::Action, user: &str, id: &str| {
-        let operation =
-            AccessKeyOperation { action: action.into(), user: user.into(), id: id.into(), secret: secret() };
+        let operation = AccessKeyOperation {
+            action: action.into(),
+            user: user.into(),
+            id: id.into(),
+            secret: secret("secret"),
+        };
         let request = request([Operation { target: Some(Target::AccessKey(operation)) }]);
         match replica.execute(request).unwrap().outcomes.remove(0).result.unwrap() {
             Done::AccessKeys(result) => Ok((result.ids.join(" "), result.secret.is_some())),
@@ -173,9 +153,6 @@ fn an_access_key_belongs_to_its_user_and_ends_with_the_password() {
     replica.author = author(&replica.machine, "root");
     assert_eq!(run(&mut replica, Create, "nobody", "K3"), Err(Code::NotFound));
     assert_eq!(run(&mut replica, Delete, "root", "K2"), Err(Code::NotFound));
-    change_auth(
-        &mut replica.machine,
-        Change::UserPassword(UserPassword { name: "ann".into(), password: secret() }),
-    );
+    ask(&mut replica.machine, "root", command(change_password("ann"))).unwrap();
     assert_eq!(run(&mut replica, List, "ann", ""), Ok((String::new(), false)));
 }

@@ -9,13 +9,9 @@ use quorate_coord::{
         etcdserverpb::{CompactionRequest, PutRequest},
     },
 };
-use quorate_core::{Entry, EntryKind, Index, LogId, StateMachine as _, Term};
+use quorate_core::StateMachine as _;
 
-use crate::support::{all, delete, get, op, put, txn};
-
-fn entry(payload: impl Into<Bytes>) -> Entry {
-    Entry { id: LogId::new(Term(1), Index(1)), kind: EntryKind::Command, payload: payload.into() }
-}
+use crate::support::{all, delete, entry, get, op, put, txn};
 
 fn commands() -> Vec<Command> {
     vec![

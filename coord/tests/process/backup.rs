@@ -42,14 +42,12 @@ fn restore(backup: &Path, node: &Node) -> Output {
 }
 
 async fn put(node: &Node, key: &str, value: &str) -> i64 {
-    let put = PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
-    node.kv().put(put).await.unwrap().into_inner().header.unwrap().revision
+    node.kv().put(PutRequest::new(key, value)).await.unwrap().into_inner().header.unwrap().revision
 }
 
 /// Everything there is at a revision; 0 is the newest.
 async fn all(node: &Node, revision: i64) -> Vec<KeyValue> {
-    let range = RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..Default::default() };
-    node.kv().range(range).await.unwrap().into_inner().kvs
+    node.kv().range(RangeRequest::all().revision(revision)).await.unwrap().into_inner().kvs
 }
 
 async fn hash_kv(node: &Node, revision: i64) -> (u32, i64, i64) {
@@ -78,9 +76,7 @@ async fn a_backup_taken_under_load_restores_to_three_nodes() {
     let writer = tokio::spawn(async move {
         let mut n = 0_u64;
         while !stopped.load(Relaxed) {
-            let value = n.to_string();
-            let put = PutRequest { key: "busy".into(), value: value.into(), ..Default::default() };
-            kv.put(put).await.unwrap();
+            kv.put(PutRequest::new("busy", n.to_string())).await.unwrap();
             n += 1;
         }
         n
@@ -300,6 +296,7 @@ fn inspect_and_recover_reject_unrelated_files() {
     fs::write(&file, "not a backup, but long enough to have a header and an end, were it one").unwrap();
     assert!(failed(&run(&["inspect"], &[&file])).contains("start with a snapshot header"));
     assert!(failed(&run(&["inspect"], &[dir.path()])).contains("holds no store"));
+    assert!(failed(&run(&["inspect"], &[&dir.path().join("nowhere")])).contains("nowhere"));
     assert!(failed(&run(&["recover", "--force-single", "--yes"], &[dir.path()])).contains("holds no store"));
     assert_eq!(run(&["recover", "--yes"], &[dir.path()]).status.code(), Some(2), "it has to be said");
 }

@@ -171,16 +171,11 @@ async fn a_cluster_forms_while_a_peer_name_does_not_resolve() {
     let mut cluster = Cluster::manual(3);
     let third = cluster.nodes[2].port + 1;
     for node in &mut cluster.nodes {
-        let config = fs::read_to_string(node.config()).unwrap();
-        let peer = |host: &str| format!("peer = \"{host}:{third}\"");
-        // Nobody can look up a name below .invalid (RFC 6761): these two wait until the third one dials.
+        // The newline leaves `listen-peer` unchanged.
+        let peer = |host: &str| format!("\npeer = \"{host}:{third}\"");
+        // Names under .invalid never resolve (RFC 6761), so the first two nodes wait for the third to dial.
         let host = if node.id == 3 { "localhost" } else { "node-3.invalid" };
-        // Where the third itself listens stays an address.
-        let lines = config.lines().map(|line| match line.starts_with("listen-peer") {
-            true => line.to_owned(),
-            false => line.replace(&peer("127.0.0.1"), &peer(host)),
-        });
-        fs::write(node.config(), lines.map(|line| line + "\n").collect::<String>()).unwrap();
+        node.edit_config(|config| config.replace(&peer("127.0.0.1"), &peer(host)));
     }
     cluster.nodes[0].start();
     cluster.nodes[1].start();

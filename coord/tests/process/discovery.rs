@@ -142,10 +142,9 @@ async fn client(cluster: &Cluster) -> Client {
 
 /// Starts a cluster with DNS on every node.
 async fn start<const N: usize>(settings: &str) -> (Cluster, [Dns; N], Client) {
-    let mut cluster = Cluster::make(N as u16);
+    let cluster = Cluster::make(N as u16);
     let dns = std::array::from_fn(|at| Dns::configure(&cluster.nodes[at], settings));
-    cluster.nodes.iter_mut().for_each(Node::start);
-    cluster.wait_for_leader().await;
+    let cluster = cluster.run(&[]).await;
     let client = client(&cluster).await;
     (cluster, dns, client)
 }

@@ -131,8 +131,7 @@ async fn serve(source: &Path, nodes: u16) -> Cluster {
 }
 
 async fn put(port: u16, key: &str, value: &str, lease: i64) -> i64 {
-    let (key, value) = (key.to_owned().into(), value.to_owned().into());
-    let put = PutRequest { key, value, lease, ..PutRequest::default() };
+    let put = PutRequest::new(key, value).lease(lease);
     KvClient::new(channel(port)).put(put).await.unwrap().into_inner().header.unwrap().revision
 }
 
@@ -144,8 +143,7 @@ async fn range(port: u16, revision: i64) -> Result<(i64, Vec<KeyValue>), String>
 }
 
 async fn events(port: u16, start_revision: i64, last: i64) -> Vec<Event> {
-    let (key, range_end) = ("\0".into(), "\0".into());
-    let create = WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
+    let create = WatchCreateRequest { start_revision, prev_kv: true, ..WatchCreateRequest::all() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
     let mut stream = WatchClient::new(channel(port)).watch(requests).await.unwrap().into_inner();

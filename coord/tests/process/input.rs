@@ -244,12 +244,7 @@ async fn pem_files() {
     let tls = "[client-tls]\ncert = \"server.pem\"\nkey = \"server.key\"\nca = \"ca.pem\"\n";
     cluster.nodes[0].configure("", tls);
     cluster.nodes[0].start();
-    let node = &mut cluster.nodes[0];
-    until("the node serves", LIMIT, async || {
-        assert!(node.runs());
-        node.log_text().contains("serving clients")
-    })
-    .await;
+    cluster.nodes[0].logged(&["serving clients"]).await;
     for trusted in variants(&cert.pem()) {
         fs::write(dir.join("trusted.pem"), trusted).unwrap();
         let mut get = client(&cluster, &["get", "a", "--cert", "node.pem", "--key", "node.key"]);

@@ -23,6 +23,7 @@ use tonic::Code;
 
 use crate::{
     common::{Cluster, until},
+    program::assert_exit,
     server::get,
 };
 
@@ -246,9 +247,7 @@ async fn a_port_in_use_is_refused_in_one_line() {
         .args(["--listen-client", "127.0.0.1:0", "--metrics", &format!("127.0.0.1:{port}")])
         .output()
         .unwrap();
-    let error = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(1), "{error}");
-    assert!(error.contains(&format!("error: can't serve metrics on TCP 127.0.0.1:{port}: ")), "{error}");
+    assert_exit(&output, 1, &format!("error: can't serve metrics on TCP 127.0.0.1:{port}: "));
     assert!(!dir.path().join("store").exists(), "nothing was made");
 }
 

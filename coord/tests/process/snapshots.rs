@@ -18,9 +18,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 async fn put(node: &Node, keys: std::ops::Range<u32>) {
     let mut kv = node.kv();
     for n in keys {
-        let key = format!("key-{n:05}").into();
-        let value = format!("{n:-<500}").into();
-        let put = PutRequest { key, value, ..PutRequest::default() };
+        let put = PutRequest::new(format!("key-{n:05}"), format!("{n:-<500}"));
         // An election can fail a put, and repeating it changes nothing that the tests compare.
         until("a put is acknowledged", LIMIT, async || {
             matches!(tokio::time::timeout(LIMIT, kv.put(put.clone())).await, Ok(Ok(_)))
@@ -31,13 +29,7 @@ async fn put(node: &Node, keys: std::ops::Range<u32>) {
 
 /// How many keys a node has by itself.
 async fn count(node: &Node) -> Option<i64> {
-    let all = RangeRequest {
-        key: "key-".into(),
-        range_end: "key.".into(),
-        count_only: true,
-        serializable: true,
-        ..RangeRequest::default()
-    };
+    let all = RangeRequest::prefix("key-").count_only().serializable();
     let answer = tokio::time::timeout(Duration::from_secs(2), node.kv().range(all)).await;
     Some(answer.ok()?.ok()?.into_inner().count)
 }

@@ -12,8 +12,7 @@ use crate::common::{Cluster, Node, until};
 const LIMIT: Duration = Duration::from_secs(60);
 
 async fn put(node: &Node, key: &str, bytes: usize) -> Result<i64, Status> {
-    let put =
-        PutRequest { key: key.to_owned().into(), value: vec![b'x'; bytes].into(), ..PutRequest::default() };
+    let put = PutRequest::new(key, vec![b'x'; bytes]);
     Ok(node.kv().put(put).await?.into_inner().header.unwrap().revision)
 }
 

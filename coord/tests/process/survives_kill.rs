@@ -254,14 +254,8 @@ async fn read_all(node: &Node, serializable: bool) -> BTreeMap<String, KeyValue>
     let mut client = node.kv();
     let (mut all, mut key, mut revision) = (BTreeMap::new(), vec![0], 0);
     loop {
-        let request = RangeRequest {
-            key: key.clone().into(),
-            range_end: vec![0].into(),
-            limit: 1_000,
-            revision,
-            serializable,
-            ..RangeRequest::default()
-        };
+        let request =
+            RangeRequest { limit: 1_000, revision, serializable, ..RangeRequest::from_key(key.clone()) };
         let what = format!("node {} answers a read", node.id);
         let read = async || client.range(request.clone()).await.ok();
         let page = until_some(&what, Duration::from_secs(20), read).await.into_inner();

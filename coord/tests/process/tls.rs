@@ -48,9 +48,8 @@ pub(crate) fn require_tls(node: &Node, ca: &Authority, server_days: u32) {
     issue(ca, &node.dir, "server", server_days);
     issue(ca, &node.dir, "user", 365);
     fs::write(node.dir.join("clients.pem"), ca.pem()).unwrap();
-    let config = fs::read_to_string(node.config()).unwrap().replace("http://", "https://");
     let table = "[client-tls]\ncert = \"server.pem\"\nkey = \"server.key\"\nca = \"clients.pem\"\n";
-    fs::write(node.config(), config + table).unwrap();
+    node.edit_config(|config| config.replace("http://", "https://") + table);
 }
 
 /// Begins the configuration of a client that trusts the authority with this certificate.

@@ -57,6 +57,10 @@ fn user(name: &str, password: &str) -> AuthUserAddRequest {
     AuthUserAddRequest { name: name.into(), password: password.into(), ..AuthUserAddRequest::default() }
 }
 
+fn change_password(name: &str, password: &str) -> AuthUserChangePasswordRequest {
+    AuthUserChangePasswordRequest { name: name.into(), password: password.into(), ..Default::default() }
+}
+
 fn grant(user: &str, role: &str) -> AuthUserGrantRoleRequest {
     AuthUserGrantRoleRequest { user: user.into(), role: role.into() }
 }
@@ -196,12 +200,7 @@ async fn a_password_change_or_user_deletion_invalidates_tokens() {
     let (mut auth, mut kv) = (served.auth().await, served.kv().await);
     let root = login(&mut auth, "root", "root").await.unwrap();
     let first = login(&mut auth, "alice", "alice").await.unwrap();
-    let change = |password: &str| AuthUserChangePasswordRequest {
-        name: "alice".into(),
-        password: password.into(),
-        ..AuthUserChangePasswordRequest::default()
-    };
-    auth.user_change_password(with(&root, change("new"))).await.unwrap();
+    auth.user_change_password(with(&root, change_password("alice", "new"))).await.unwrap();
     is(kv.range(with(&first, get("a"))).await, INVALID);
     is(login(&mut auth, "alice", "alice").await, FAILED);
     let second = login(&mut auth, "alice", "new").await.unwrap();
@@ -213,7 +212,7 @@ async fn a_password_change_or_user_deletion_invalidates_tokens() {
     auth.user_add(with(&root, user("alice", "new"))).await.unwrap();
     is(kv.range(with(&second, get("a"))).await, INVALID);
     // A user without a password cannot log in.
-    auth.user_change_password(with(&root, change(""))).await.unwrap();
+    auth.user_change_password(with(&root, change_password("alice", ""))).await.unwrap();
     is(login(&mut auth, "alice", "new").await, FAILED);
     is(login(&mut auth, "alice", "").await, FAILED);
     let no_password = Some(UserAddOptions { no_password: true });
@@ -264,11 +263,7 @@ async fn each_service_authorizes_its_caller() {
         auth.user_list(AuthUserListRequest {});
         auth.user_grant_role(grant("eve", "a"));
         auth.user_revoke_role(AuthUserRevokeRoleRequest { name: "eve".into(), role: "a".into() });
-        auth.user_change_password(AuthUserChangePasswordRequest {
-            name: "eve".into(),
-            password: "Eve".into(),
-            ..AuthUserChangePasswordRequest::default()
-        });
+        auth.user_change_password(change_password("eve", "Eve"));
         auth.user_delete(AuthUserDeleteRequest { name: "eve".into() });
         auth.role_add(AuthRoleAddRequest { name: "r".into() });
         auth.role_grant_permission(AuthRoleGrantPermissionRequest {

@@ -61,7 +61,6 @@ impl Alive {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_ends_with_its_keys_unless_it_is_kept_alive() {
     let (_network, nodes) = start(3).await;
-    leader(&nodes).await;
     let (short, kept) = (grant(&nodes[&1], 0, 1).await, grant(&nodes[&2], 77, 2).await);
     assert!(short > 0 && kept == 77);
     bind(&nodes[&3], "b", short).await;
@@ -92,7 +91,6 @@ async fn a_lease_ends_with_its_keys_unless_it_is_kept_alive() {
 #[tokio::test(flavor = "multi_thread")]
 async fn pipelined_keepalives_share_log_entries_and_are_answered_in_order() {
     let (_network, nodes) = start(3).await;
-    leader(&nodes).await;
     for id in 1..=5 {
         grant(&nodes[&1], id, 600 + id).await;
     }

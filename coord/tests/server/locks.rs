@@ -46,7 +46,6 @@ async fn until_waiting(served: &Served, name: &str, count: i64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lock_is_exclusive_across_nodes_and_tokens_increase() {
     let (_network, nodes) = start(3).await;
-    leader(&nodes).await;
     let nodes = std::sync::Arc::new(nodes);
     let held = std::sync::Arc::new(tokio::sync::Mutex::new(0_i64));
     let mut clients = Vec::new();
@@ -158,7 +157,6 @@ async fn campaign(served: &Served, value: &str) -> LeaderKey {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_leader_and_proclamation_is_observed_in_order() {
     let (_network, nodes) = start(3).await;
-    leader(&nodes).await;
     let name = || LeaderRequest { name: bytes("e") };
     let mut client = election(&nodes[&2]).await;
     let status = client.leader(name()).await.unwrap_err();

@@ -161,7 +161,6 @@ async fn old_revisions_are_compacted_automatically() {
     for served in nodes.values_mut() {
         served.keep_with(|options| options.auto_compaction = Some(AutoCompaction::Periodic(second)));
     }
-    leader(&nodes).await;
     let mut kv = nodes[&1].kv().await;
     let mut written = 0;
     within(async {

@@ -15,7 +15,6 @@ use quorate_coord::{
             MemberRemoveRequest, MemberUpdateRequest,
         },
     },
-    server,
     upkeep::{Expelled, Fresh},
 };
 use quorate_core::NodeId;
@@ -23,7 +22,9 @@ use quorate_runtime_tokio::MemoryNetwork;
 use tokio::{net::TcpListener, task::JoinSet};
 use tonic::{Code, Status};
 
-use crate::support::{CLUSTER_ID, Served, get, is, leader, put, serve_at, start, stop, until, within};
+use crate::support::{
+    CLUSTER_ID, Served, get, is, leader, member, put, serve_at, start, stop, until, within,
+};
 
 type Nodes = BTreeMap<u64, Served>;
 
@@ -31,7 +32,6 @@ type Nodes = BTreeMap<u64, Served>;
 async fn kept(count: u64) -> (MemoryNetwork, Nodes) {
     let (network, mut nodes) = start(count).await;
     nodes.values_mut().for_each(Served::keep);
-    leader(&nodes).await;
     for id in 1..=count {
         until_started(&nodes, id, false).await;
     }
@@ -61,15 +61,10 @@ async fn promote(served: &Served, id: u64) -> Result<Vec<Member>, Status> {
 /// Starts an added node as a joining member. Its list of peers may be incomplete.
 async fn join(network: &MemoryNetwork, nodes: &mut Nodes, id: u64) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let member = server::Member {
-        id,
-        name: format!("n{id}"),
-        peer_urls: vec![format!("https://127.0.0.1:{id}")],
-        client_urls: vec![format!("http://{}", listener.local_addr().unwrap())],
-    };
+    let members = vec![member(id, &listener)];
     // Any member other than itself.
     let voters = [NodeId(if id == 1 { 2 } else { 1 })].into_iter();
-    let mut served = serve_at(network, id, voters, vec![member], listener, Machine::new()).await;
+    let mut served = serve_at(network, id, voters, members, listener, Machine::new()).await;
     served.keep_with(|options| options.fresh = Some(Fresh::default()));
     nodes.insert(id, served);
 }

@@ -17,7 +17,7 @@ use tonic::{Code, Status, codec::CompressionEncoding::Gzip};
 
 use crate::{
     auth::enable_for_root,
-    support::{Served, alone, delete, get, leader, limited, op, put, start, txn, within},
+    support::{Served, alone, delete, get, limited, op, put, start, txn, within},
 };
 
 const REQUIRE_LEADER: (&str, &str) = ("hasleader", "true");
@@ -148,7 +148,6 @@ async fn calls_that_require_a_leader_fail_without_one() {
     served.stop().await;
 
     let (network, nodes) = start(3).await;
-    leader(&nodes).await;
     let served = &nodes[&1];
     // A node serves stale reads once it has served a linearizable one.
     served.kv().await.range(get("a")).await.unwrap();

@@ -31,6 +31,8 @@ pub(crate) const LONG: Duration = Duration::from_secs(60);
 
 pub(crate) const CLUSTER_ID: u64 = 0xc1;
 
+const ELECTION: Duration = Duration::from_millis(400);
+
 /// The number of entries between divergence checks.
 const COMPARE: NonZeroU64 = NonZeroU64::new(8).unwrap();
 
@@ -116,20 +118,14 @@ impl Served {
     }
 }
 
-/// Starts a cluster of this many nodes.
+/// Starts a cluster of this many nodes, and waits for a leader.
 pub(crate) async fn start(count: u64) -> (MemoryNetwork, BTreeMap<u64, Served>) {
-    start_with(count, server::Options::default()).await
+    let (network, nodes) = start_patient(count, server::Options::default(), ELECTION).await;
+    leader(&nodes).await;
+    (network, nodes)
 }
 
-/// Starts a cluster with these server options.
-pub(crate) async fn start_with(
-    count: u64,
-    options: server::Options,
-) -> (MemoryNetwork, BTreeMap<u64, Served>) {
-    start_patient(count, options, Duration::from_millis(400)).await
-}
-
-/// Starts a cluster with another election timeout.
+/// Starts a cluster with these options and this election timeout. It may have no leader yet.
 pub(crate) async fn start_patient(
     count: u64,
     options: server::Options,
@@ -141,12 +137,7 @@ pub(crate) async fn start_patient(
     let mut members = Vec::new();
     for id in 1..=count {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        members.push(Member {
-            id,
-            name: format!("n{id}"),
-            peer_urls: vec![format!("https://127.0.0.1:{id}")],
-            client_urls: vec![format!("http://{}", listener.local_addr().unwrap())],
-        });
+        members.push(member(id, &listener));
         listeners.push(listener);
     }
     let mut all = BTreeMap::new();
@@ -158,6 +149,16 @@ pub(crate) async fn start_patient(
     (network, all)
 }
 
+/// Describes the member that serves clients on `listener`.
+pub(crate) fn member(id: u64, listener: &TcpListener) -> Member {
+    Member {
+        id,
+        name: format!("n{id}"),
+        peer_urls: vec![format!("https://127.0.0.1:{id}")],
+        client_urls: vec![format!("http://{}", listener.local_addr().unwrap())],
+    }
+}
+
 /// Starts one node with these initial voters and configured members.
 pub(crate) async fn serve_at(
     network: &MemoryNetwork,
@@ -167,7 +168,7 @@ pub(crate) async fn serve_at(
     listener: TcpListener,
     machine: Machine,
 ) -> Served {
-    let node = node_at(network, id, voters, machine, Duration::from_millis(400)).await;
+    let node = node_at(network, id, voters, machine, ELECTION).await;
     let cluster = Cluster { id: CLUSTER_ID, members, quota_bytes: QUOTA_BYTES };
     Served::start_at(listener, node, cluster, server::Options::default())
 }
@@ -195,7 +196,7 @@ pub(crate) async fn alone() -> Served {
 }
 
 pub(crate) async fn alone_with(options: server::Options) -> Served {
-    start_with(1, options).await.1.remove(&1).unwrap()
+    start_patient(1, options, ELECTION).await.1.remove(&1).unwrap()
 }
 
 /// Starts one node with other limits.

@@ -114,7 +114,6 @@ async fn delete(served: &Served, key: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_delivers_each_change_once_and_in_order() {
     let (_network, nodes) = start(3).await;
-    leader(&nodes).await;
     let mut streams = Vec::new();
     for served in nodes.values() {
         let mut stream = Stream::open(served).await;
@@ -396,7 +395,6 @@ async fn a_large_revision_is_fragmented_on_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_ends_on_shutdown_or_on_losing_a_required_leader() {
     let (network, mut nodes) = start(3).await;
-    leader(&nodes).await;
     let mut stream = Stream::try_open(nodes[&1].channel().await, true).await.unwrap();
     let mut other = Stream::open(&nodes[&1]).await;
     stream.watch(on("a", "")).await;
@@ -422,7 +420,6 @@ async fn streams_that_require_a_leader_can_be_opened_during_an_election() {
         request
     }
     let (network, nodes) = start(3).await;
-    leader(&nodes).await;
     let served = &nodes[&1];
     served.kv().await.put(put("a", "before")).await.unwrap();
     let channel = served.channel().await;

@@ -332,18 +332,3 @@ fn store_json(found: &Inspection, groups: &[Group<'_>], problem: Option<&str>) -
         "problems": found.problems,
     })
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_missing_store_is_reported() {
-        let dir = tempfile::tempdir().unwrap();
-        let args = Args { path: dir.path().to_owned(), json: false };
-        let message = run(&args).unwrap_err().to_string();
-        assert!(message.contains("holds no store"), "{message}");
-        let args = Args { path: dir.path().join("nowhere"), json: false };
-        assert!(run(&args).is_err());
-    }
-}
