@@ -1,4 +1,8 @@
 //! The messages of one queue, and the order in which they are delivered.
+//!
+//! Ready messages wait in the order of their *positions*. A message's position is its sequence number until it
+//! returns to the queue after a receive. From cluster version 4, it then gets a new one, behind all others.
+//! In a FIFO queue, positions order only the groups. Within a group, the order is that of the sequence numbers.
 
 use std::{
     iter::from_fn,
@@ -27,7 +31,11 @@ pub(super) struct Message {
     pub(super) delivery: Delivery,
 }
 
-/// A message with a timer is hidden: in flight if it has been received, and otherwise delayed.
+/// The mutable state of a message. With a timer it is hidden: in flight if it has been received, otherwise delayed.
+///
+/// # Invariants
+/// Only a hidden message has an `attempt`, and only a ready one has a `position`. `Queues::set_timer` clears the
+/// one that does not apply, and `Queues::restore` rejects a record that has it.
 #[derive(Clone, Copy, Default, PartialEq, Debug)]
 pub(super) struct Delivery {
     pub(super) receives: u32,
@@ -56,40 +64,60 @@ impl Delivery {
         self.position != 0
     }
 
+    /// Does not cover `attempt`, so [`Backlog::end_attempt`] can clear that in place.
     fn hash(&self, sequence: u64, payload: &Payload) -> Sum {
         let TimerRecord { clock, seconds } = self.timer.map(Into::into).unwrap_or_default();
         payload.hash([sequence, self.receives.into(), self.position, clock, seconds.into()])
     }
 }
 
-/// Messages by sequence number. Each is in one of `fresh`, `returned` and `hidden`, and is *ready* unless it is
-/// hidden. Most messages of a long backlog are in no other tree than `fresh`.
+/// Messages by sequence number. A message is *ready* unless it is hidden.
+///
+/// # Invariants
+/// - Each message is in exactly one tree: `hidden` if it has a timer, `returned` if it has a position, else `fresh`.
+/// - `deliveries` has exactly the states that differ from the default. Most messages of a long standard queue are
+///   therefore in no other tree than `fresh`.
+/// - All other fields are derived from the messages and their states. Snapshots omit them.
+///
+/// [`Backlog::insert`] and [`Backlog::remove`] maintain all of this. To change a message, remove it and insert it
+/// again. Only [`Backlog::end_attempt`] edits one in place.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(super) struct Backlog {
     fresh: Tree<u64, Payload>,
     returned: Tree<u64, Payload>,
     hidden: Tree<u64, Payload>,
-    /// The delivery states that differ from the default.
     deliveries: Tree<u64, Delivery>,
     /// The sequence numbers of `returned`, by position.
     positions: Tree<u64, u64>,
+    /// The timer and sequence number of each message in `hidden`. Starting timers sort before running ones.
     timers: Tree<(Timer, u64), ()>,
+    /// The attempt id and sequence number of each message whose attempt id is not 0.
     attempts: Tree<(u64, u64), ()>,
     /// Present in a FIFO queue.
     groups: Option<Groups>,
+    /// How many messages in `hidden` are in flight. The rest are delayed.
     in_flight: usize,
+    /// The size of all payloads, plus [`MESSAGE_BYTES`] for each.
     bytes: u64,
+    /// The sum of [`Delivery::hash`] over all messages.
     contents: Sum,
 }
 
+/// The message groups of a FIFO queue. A group's *head* is its message with the lowest sequence number.
+///
 /// Groups are identified by a hash of their name. If two collide, they are delivered as one, still in order.
+///
+/// # Invariants
+/// A group is in `available` exactly if its head is ready, and either the head has returned or the group is not in
+/// `busy`. Adding or removing a message can change the head, so [`Backlog::withdraw_group`] comes before each such
+/// change and [`Backlog::offer_group`] after it.
 #[derive(Clone, Default, PartialEq, Debug)]
 struct Groups {
     /// Every message, by group and sequence number.
     members: Tree<(u64, u64), ()>,
     /// The number of messages in flight, for each group that has any.
     busy: Tree<u64, usize>,
-    /// The groups that can be received, by the position of their first message.
+    /// The groups that can be received, by the position of their head.
     available: Tree<u64, u64>,
 }
 
@@ -108,7 +136,8 @@ impl Backlog {
 
     /// Returns how many messages are ready, in flight and delayed.
     pub(super) fn counts(&self) -> [u64; 3] {
-        [self.ready(), self.in_flight, self.hidden.len() - self.in_flight].map(|count| count as u64)
+        let delayed = self.hidden.len() - self.in_flight;
+        [self.ready(), self.in_flight, delayed].map(|count| count as u64)
     }
 
     const fn ready(&self) -> usize {
@@ -128,7 +157,8 @@ impl Backlog {
     /// Returns the oldest ready message or, if it is older and in flight, the oldest hidden one.
     pub(super) fn oldest(&self) -> Option<&Payload> {
         let in_flight = self.hidden.first().filter(|(sequence, _)| self.delivery(*sequence).is_in_flight());
-        self.first_ready().into_iter().chain(in_flight).min_by_key(|entry| entry.0).map(|entry| &entry.1)
+        let candidates = self.first_ready().into_iter().chain(in_flight);
+        candidates.min_by_key(|entry| entry.0).map(|entry| &entry.1)
     }
 
     fn delivery(&self, sequence: u64) -> Delivery {
@@ -152,7 +182,8 @@ impl Backlog {
 
     /// Returns the lowest sequence number above `sequence`.
     pub(super) fn after(&self, sequence: u64) -> Option<u64> {
-        self.trees().into_iter().filter_map(|tree| Some(tree.ascending(Excluded(&sequence)).next()?.0)).min()
+        let next_in = |tree: &Tree<u64, Payload>| Some(tree.ascending(Excluded(&sequence)).next()?.0);
+        self.trees().into_iter().filter_map(next_in).min()
     }
 
     /// Returns up to `limit` messages to deliver together. In a FIFO queue, these are as many as possible of
@@ -163,10 +194,12 @@ impl Backlog {
             let ready = |(_, group): &(u64, u64)| of(&groups.members, *group).take_while(is_ready);
             return groups.available.iter().flat_map(ready).take(limit).collect();
         }
+        // Merge the fresh and the returned messages by position.
         let mut fresh = self.fresh.iter().map(|(sequence, _)| *sequence).peekable();
         let mut returned = self.positions.iter().peekable();
         let next = || {
-            let earlier = returned.next_if(|(position, _)| fresh.peek().is_none_or(|fresh| position < fresh));
+            let next_fresh = fresh.peek().copied();
+            let earlier = returned.next_if(|(position, _)| next_fresh.is_none_or(|fresh| *position < fresh));
             earlier.map(|(_, sequence)| *sequence).or_else(|| fresh.next())
         };
         from_fn(next).take(limit).collect()
@@ -175,7 +208,8 @@ impl Backlog {
     /// Returns the messages that a repetition of the attempt `id` gets at `clock`.
     pub(super) fn held_by(&self, id: u64, clock: u64) -> impl Iterator<Item = u64> {
         of(&self.attempts, id).filter(move |sequence| {
-            clock < certainly_after(self.delivery(*sequence).attempt.clock, ATTEMPT_SECONDS)
+            let first_try = self.delivery(*sequence).attempt.clock;
+            clock < certainly_after(first_try, ATTEMPT_SECONDS)
         })
     }
 
@@ -192,10 +226,9 @@ impl Backlog {
     /// Returns a message whose timer a tick from `from` to `to` ends or, failing that, starts.
     pub(super) fn due(&self, from: u64, to: u64) -> Option<u64> {
         let is_due = |((timer, _), ()): &&((Timer, u64), ())| timer.is_due(from, to);
-        self.first_running()
-            .filter(is_due)
-            .or_else(|| self.timers.first().filter(is_due))
-            .map(|(key, ())| key.1)
+        let ending = self.first_running().filter(is_due);
+        let ((_, sequence), ()) = ending.or_else(|| self.timers.first().filter(is_due))?;
+        Some(*sequence)
     }
 
     fn first_running(&self) -> Option<&((Timer, u64), ())> {
@@ -240,7 +273,7 @@ impl Backlog {
     }
 
     pub(super) fn remove(&mut self, sequence: u64) -> Option<Message> {
-        // The group's position depends on its first message, which may be this one.
+        // The group's position depends on its head, which may be this message.
         let member = self.groups.as_ref().and_then(|_| self.get(sequence));
         let group = member.and_then(|message| self.withdraw_group(&message.payload));
         let delivery = self.deliveries.remove(&sequence).unwrap_or_default();
@@ -266,17 +299,18 @@ impl Backlog {
         Some(Message { payload, delivery })
     }
 
-    /// Returns whether the first message of a FIFO group is in flight, and has been received without this one.
+    /// Returns whether the head of a message's FIFO group is in flight, and has been received more often than it.
     pub(super) fn has_lost_group(&self, Message { payload, delivery }: &Message) -> bool {
         let head = self.groups.as_ref().and_then(|_| self.head(group_of(payload)));
         head.is_some_and(|(_, head)| head.is_in_flight() && head.receives > delivery.receives)
     }
 
-    /// Returns the position and the delivery state of a group's first message.
+    /// Returns the position and the delivery state of a group's head.
     fn head(&self, group: u64) -> Option<(u64, Delivery)> {
         let sequence = of(&self.groups.as_ref()?.members, group).next()?;
         let delivery = self.delivery(sequence);
-        Some((if delivery.has_returned() { delivery.position } else { sequence }, delivery))
+        let position = if delivery.has_returned() { delivery.position } else { sequence };
+        Some((position, delivery))
     }
 
     /// In a FIFO queue, makes a message's group unavailable while it changes, and returns the group.
@@ -288,8 +322,7 @@ impl Backlog {
         Some(group)
     }
 
-    /// Adjusts a group's number of messages in flight, and makes it available if its first message is. As in SQS,
-    /// one that has returned does not wait for the rest of its batch.
+    /// Adds `in_flight` to a group's number of messages in flight, and makes the group available if its head is.
     fn offer_group(&mut self, group: u64, in_flight: isize) {
         let head = self.head(group);
         let Some(groups) = &mut self.groups else { return };
@@ -297,10 +330,10 @@ impl Backlog {
         if busy > 0 {
             groups.busy.insert(group, busy);
         }
-        if let Some((position, head)) = head
-            && head.timer.is_none()
-            && (busy == 0 || head.has_returned())
-        {
+        let Some((position, head)) = head else { return };
+        // As in SQS, a head that has returned does not wait for the rest of its batch.
+        let is_blocked = busy > 0 && !head.has_returned();
+        if head.timer.is_none() && !is_blocked {
             groups.available.insert(position, group);
         }
     }
@@ -328,7 +361,8 @@ fn of(index: &Tree<(u64, u64), ()>, key: u64) -> impl Iterator<Item = u64> {
 }
 
 fn group_of(payload: &Payload) -> u64 {
+    let content = payload.load::<StoredMessage>().content.unwrap_or_default();
     let mut hasher = Hasher::new();
-    hasher.bytes(payload.load::<StoredMessage>().content.unwrap_or_default().group.as_bytes());
+    hasher.bytes(content.group.as_bytes());
     hasher.finish()
 }

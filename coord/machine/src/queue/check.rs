@@ -37,13 +37,14 @@ pub(super) fn within(what: &str, value: u32, range: &RangeInclusive<u32>) -> Res
 /// Returns the definition of a queue after a change. All its settings are present, except that there may be no
 /// size limit.
 pub(super) fn changed(queue: &QueueInfo, change: &QueueChange) -> Result<QueueInfo, Failure> {
-    let (old, new) =
-        (queue.settings.clone().unwrap_or_default(), change.settings.clone().unwrap_or_default());
+    let old = queue.settings.clone().unwrap_or_default();
+    let new = change.settings.clone().unwrap_or_default();
+    // A numeric setting takes its new value, or else its old one, or else its default.
     let number = |what, field: fn(&QueueSettings) -> Option<u32>, default, range| {
         let value = within(what, field(&new).or(field(&old)).unwrap_or(default), &range);
         value.map(Some).map_err(|failure| Code::InvalidSetting.with(failure.message))
     };
-    // The spelling lasts until the dead-letter queue is set again.
+    // The ARN is kept as the client wrote it, until the dead-letter queue is set again.
     let arn = if new.dead_letter_queue.is_some() { &change.dead_letter_arn } else { &queue.dead_letter_arn };
     if arn.len() > MAX_ARN_BYTES {
         return Err(Code::InvalidSetting.with(format!("an ARN has up to {MAX_ARN_BYTES} bytes")));
@@ -80,11 +81,13 @@ pub(super) fn changed(queue: &QueueInfo, change: &QueueChange) -> Result<QueueIn
     })
 }
 
-/// Applies changes to labels that are sorted by name.
+/// Applies changes to labels, and sorts the result by name. A change without a value removes its label.
 fn labels(what: &str, old: &[Label], changes: &[Label], max_value: usize) -> Result<Vec<Label>, Failure> {
     let mut labels = old.to_vec();
     for change in changes {
-        if !(1..=128).contains(&change.name.chars().count()) || change.value().chars().count() > max_value {
+        let name_fits = (1..=128).contains(&change.name.chars().count());
+        let value_fits = change.value().chars().count() <= max_value;
+        if !name_fits || !value_fits {
             let why =
                 format!("each {what} has a name of 1 to 128 characters and a value of up to {max_value}");
             return Err(Code::Invalid.with(why));
@@ -117,14 +120,13 @@ pub(super) fn content(content: &Content, fifo: bool, max_bytes: u32) -> Result<(
         if !is_text && kind != Some("Binary") {
             return invalid("an attribute's type is Binary, or String or Number with a UTF-8 value");
         }
-        if attribute.name.is_empty() || attributes[..at].iter().any(|other| other.name == attribute.name) {
+        let is_repeated = attributes[..at].iter().any(|other| other.name == attribute.name);
+        if attribute.name.is_empty() || is_repeated {
             return invalid("each attribute of a message needs a name of its own");
         }
     }
-    if [group, deduplication_id]
-        .iter()
-        .any(|id| id.len() > 128 || !id.bytes().all(|it| it.is_ascii_graphic()))
-    {
+    let is_valid_id = |id: &str| id.len() <= 128 && id.bytes().all(|byte| byte.is_ascii_graphic());
+    if !is_valid_id(group) || !is_valid_id(deduplication_id) {
         return invalid(
             "a group or deduplication id has up to 128 ASCII letters, digits or punctuation marks",
         );

@@ -13,6 +13,13 @@ const WINDOW_SECONDS: u32 = 300;
 /// What an id counts against the quota besides its length.
 pub(super) const ID_BYTES: u64 = 112;
 
+/// The ids of one queue. An id stays until a tick expires it, even if its message is acknowledged first.
+///
+/// # Invariants
+/// - `sequences` and `seen` are inverses, and `bytes` is the cost of their ids. Only [`Deduplication::insert`] and
+///   [`Deduplication::forget_oldest`] add and remove ids.
+/// - `enqueued` never decreases along `seen`, so the first id is the next to expire. Sequence numbers and the clock
+///   only grow, and [`Deduplication::postpone`] changes only the newest ids.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(super) struct Deduplication {
     sequences: Tree<Arc<str>, u64>,
@@ -24,7 +31,9 @@ pub(super) struct Deduplication {
 #[derive(Clone, PartialEq, Debug)]
 struct Seen {
     id: Arc<str>,
+    /// The replicated clock from which the window is counted.
     enqueued: u64,
+    /// With the sequence number, this gives the message id that a duplicate send returns.
     sent_ms: u64,
 }
 
@@ -57,7 +66,7 @@ impl Deduplication {
         self.seen.first().map(|(_, seen)| certainly_after(seen.enqueued, WINDOW_SECONDS))
     }
 
-    /// Iterates over the messages whose ids were first seen while the clock showed `clock`, which it still does.
+    /// Iterates over the sequence numbers of the ids that were first seen at `clock`. No id may be newer than that.
     pub(super) fn seen_at(&self, clock: u64) -> impl Iterator<Item = u64> {
         self.seen
             .descending::<u64>(Unbounded)

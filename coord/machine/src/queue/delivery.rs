@@ -1,4 +1,13 @@
 //! The life of a message: sending, receiving, timeouts and dead letters.
+//!
+//! ```text
+//! send ──► delayed ──► ready ── receive ──► in flight ── acknowledge ──► deleted
+//!                        ▲                      │
+//!                        └──── timeout ends ────┴──► dead-letter queue, after `max_receives`
+//! ```
+//!
+//! A delay or timeout of 0 skips its state. A receipt names a message and its receive count, so the next receive
+//! makes it stale. The end of the timeout alone does not.
 
 use std::mem;
 
@@ -28,14 +37,17 @@ const MAX_PEEK: u32 = 100;
 const PEEKED_BYTES: u64 = 512;
 
 impl Queues {
+    /// Adds a message. For a duplicate in a FIFO queue, adds nothing and returns the id of the original.
     pub(super) fn send(
         &mut self,
         name: &str,
         send: &Send,
         scope: &Scope<'_>,
     ) -> Result<QueueMessage, Failure> {
-        let (queue, fifo) = (self.get(name)?, check::is_fifo(name));
-        let (settings, mut content) = (queue.settings(), send.content.clone().unwrap_or_default());
+        let queue = self.get(name)?;
+        let settings = queue.settings();
+        let fifo = check::is_fifo(name);
+        let mut content = send.content.clone().unwrap_or_default();
         check::content(&content, fifo, settings.max_message_bytes())?;
         let delay = match send.delay_seconds {
             Some(1..) if fifo => {
@@ -44,6 +56,7 @@ impl Queues {
             Some(seconds) if !fifo => check::within("delay", seconds, &DELAY_SECONDS)?,
             _ => settings.delay_seconds(),
         };
+
         if content.deduplication_id.is_empty() && settings.content_deduplication() {
             content.deduplication_id.clone_from(&send.body_digest);
         }
@@ -51,32 +64,42 @@ impl Queues {
             let why = "a message for a FIFO queue without content deduplication needs a deduplication id";
             return Err(Code::Invalid.with(why));
         }
-        // Neither part contains a space.
+        // A group contains no space, so different pairs give different ids.
         let group = if settings.group_deduplication() { &*content.group } else { "" };
         let id = fifo.then(|| format!("{group} {}", content.deduplication_id));
         if let Some((sequence, sent_ms)) = id.as_ref().and_then(|id| queue.deduplication.get(id)) {
             return Ok(sent(sequence, sent_ms));
         }
-        let (enqueued, sent_ms) = (scope.at.clock, scope.time_ms);
+
+        let enqueued = scope.at.clock;
+        let sent_ms = scope.time_ms;
         let stored = StoredMessage { enqueued, sent_ms, content: Some(content), ..StoredMessage::default() };
         let payload = Payload::store(&stored);
-        let bytes = MESSAGE_BYTES + payload.len() + id.as_ref().map_or(0, |id| ID_BYTES + id.len() as u64);
+        let id_bytes = id.as_ref().map_or(0, |id| ID_BYTES + id.len() as u64);
+        let bytes = MESSAGE_BYTES + payload.len() + id_bytes;
         queue.reserve(bytes)?;
         // A move cannot fail, so a full dead-letter queue stops the sends that would fill it further.
-        if let Some(Err(full)) = self.queues.get(settings.dead_letter_queue()).map(|it| it.reserve(0)) {
+        if let Some(target) = self.queues.get(settings.dead_letter_queue())
+            && let Err(full) = target.reserve(0)
+        {
             return Err(Code::NoSpace.with(format!("the dead-letter queue is full: {}", full.message)));
         }
         scope.reserve(bytes)?;
+
         let sequence = self.next_sequence();
         let delivery = Delivery { timer: Timer::set(enqueued, delay), ..Delivery::default() };
         self.edit(name, |queue| {
             queue.totals.sent += u64::from(scope.at.is_revised);
             queue.backlog.insert(sequence, Message { payload, delivery });
-            id.map(|id| queue.deduplication.insert(DeduplicationRecord { id, sequence, enqueued, sent_ms }));
+            if let Some(id) = id {
+                queue.deduplication.insert(DeduplicationRecord { id, sequence, enqueued, sent_ms });
+            }
         })?;
         Ok(sent(sequence, sent_ms))
     }
 
+    /// Returns the next messages and hides them. A retry of an attempt returns the same messages and receipts, and
+    /// restarts their timeouts.
     pub(super) fn receive(
         &mut self,
         name: &str,
@@ -92,7 +115,8 @@ impl Queues {
         let mut messages = Vec::new();
         for sequence in sequences {
             let Some(mut message) = self.get(name)?.backlog.get(sequence) else { break };
-            if !(is_retry || scope.has_allowance()) || !scope.respond_with(message.payload.len()) {
+            let is_allowed = is_retry || scope.has_allowance();
+            if !is_allowed || !scope.respond_with(message.payload.len()) {
                 break;
             }
             if message.delivery.receives == 0 {
@@ -108,7 +132,8 @@ impl Queues {
                 receipt: receipt(sequence, &message.delivery),
                 ..present(sequence, &message)
             });
-            self.set_timer(name, sequence, message, Timer::set(scope.at.clock, seconds), scope.at)?;
+            let timer = Timer::set(scope.at.clock, seconds);
+            self.set_timer(name, sequence, message, timer, scope.at)?;
         }
         if scope.at.is_revised && !is_retry {
             self.edit(name, |queue| queue.totals.received += messages.len() as u64)?;
@@ -118,11 +143,12 @@ impl Queues {
 
     /// Counts what an operation would return towards the response, if it is a receive.
     pub(crate) fn measure(&self, operation: &QueueOperation, scope: &Scope<'_>) {
-        if let (Some(Action::Receive(receive)), Ok(queue)) = (&operation.action, self.get(&operation.queue)) {
-            let (sequences, _) = queue.deliverable(receive.attempt, receive.limit.max(1) as usize, scope.at);
-            for message in sequences.into_iter().filter_map(|sequence| queue.backlog.get(sequence)) {
-                scope.respond_with(message.payload.len());
-            }
+        let Some(Action::Receive(receive)) = &operation.action else { return };
+        let Ok(queue) = self.get(&operation.queue) else { return };
+        let limit = receive.limit.max(1) as usize;
+        let (sequences, _) = queue.deliverable(receive.attempt, limit, scope.at);
+        for message in sequences.into_iter().filter_map(|sequence| queue.backlog.get(sequence)) {
+            scope.respond_with(message.payload.len());
         }
     }
 
@@ -150,8 +176,10 @@ impl Queues {
         scope: &Scope<'_>,
     ) -> Result<(), Failure> {
         let seconds = check::within("visibility timeout", change.seconds, &VISIBILITY_SECONDS)?;
-        let (queue, at) = (self.get(name)?, scope.at);
+        let queue = self.get(name)?;
+        let at = scope.at;
         let (sequence, mut message) = queue.redeem(&change.receipt, false)?;
+        // From cluster version 4, a timeout that has ended can be set again, unless the FIFO group has moved on.
         let may_be_late = || at.is_revised && !queue.backlog.has_lost_group(&message);
         if !message.delivery.is_in_flight() && !may_be_late() {
             return Err(Code::NotInFlight.with("the message's visibility timeout has ended"));
@@ -162,7 +190,8 @@ impl Queues {
             // The request has copied enough. Ticks move the rest.
             timer = Some(Timer::Running { deadline: at.clock });
         }
-        self.end_attempt(name, mem::take(&mut message.delivery.attempt).id)?;
+        let attempt = mem::take(&mut message.delivery.attempt);
+        self.end_attempt(name, attempt.id)?;
         self.set_timer(name, sequence, message, timer, at)
     }
 
@@ -173,9 +202,10 @@ impl Queues {
 
     /// Returns where a message goes instead of returning to `queue`, if it was received too often.
     pub(super) fn dead_letter_queue<'a>(&self, queue: &'a Queue, message: &Message) -> Option<&'a str> {
-        let (settings, receives) = (queue.settings(), message.delivery.receives);
+        let settings = queue.settings();
         let target = settings.dead_letter_queue();
-        (receives >= settings.max_receives() && self.queues.get(target).is_some()).then_some(target)
+        let is_exhausted = message.delivery.receives >= settings.max_receives();
+        (is_exhausted && self.queues.get(target).is_some()).then_some(target)
     }
 
     /// Hides a message until `timer` ends. Without a timer, it becomes ready or a dead letter.
@@ -187,10 +217,13 @@ impl Queues {
         timer: Option<Timer>,
         at: Moment,
     ) -> Result<(), Failure> {
-        (message.delivery.timer, message.delivery.position) = (timer, 0);
+        message.delivery.timer = timer;
+        message.delivery.position = 0;
         if timer.is_none() {
-            self.end_attempt(name, mem::take(&mut message.delivery.attempt).id)?;
-            if let Some(target) = self.dead_letter_queue(self.get(name)?, &message).map(str::to_owned) {
+            let attempt = mem::take(&mut message.delivery.attempt);
+            self.end_attempt(name, attempt.id)?;
+            let queue = self.get(name)?;
+            if let Some(target) = self.dead_letter_queue(queue, &message).map(str::to_owned) {
                 if at.is_revised {
                     // A receive with a timeout of 0 has not stored its count yet.
                     self.replace(name, sequence, message)?;
@@ -212,7 +245,8 @@ impl Queues {
         })
     }
 
-    /// Moves a message to the end of the queue `to`, which must exist. It keeps its id.
+    /// Moves a message to the end of the queue `to`, which must exist. It keeps its id, but gets a new sequence
+    /// number, so its receipts become stale. `source` is `from` for a dead letter, and empty for a redrive.
     fn transfer(
         &mut self,
         from: &str,
@@ -223,15 +257,12 @@ impl Queues {
     ) -> Result<(), Failure> {
         let Some(message) = self.edit(from, |queue| queue.backlog.remove(sequence))? else { return Ok(()) };
         let stored = message.payload.load::<StoredMessage>();
-        let origin = if stored.origin == 0 { sequence } else { stored.origin };
-        let payload =
-            Payload::store(&StoredMessage { enqueued: at.clock, origin, source: source.into(), ..stored });
+        let origin = original_sequence(sequence, &stored);
+        let stored = StoredMessage { enqueued: at.clock, origin, source: source.into(), ..stored };
         // A dead letter keeps its receive count.
-        let delivery = if source.is_empty() { Delivery::default() } else { message.delivery };
-        let message = Message {
-            payload,
-            delivery: Delivery { timer: None, position: 0, attempt: Attempt::default(), ..delivery },
-        };
+        let kept = if source.is_empty() { Delivery::default() } else { message.delivery };
+        let delivery = Delivery { timer: None, position: 0, attempt: Attempt::default(), ..kept };
+        let message = Message { payload: Payload::store(&stored), delivery };
         let sequence = self.next_sequence();
         self.edit(to, |queue| {
             queue.totals.sent += u64::from(at.is_revised);
@@ -261,6 +292,7 @@ impl Queues {
         Ok(moved)
     }
 
+    /// Returns the queue to which a redrive moves a message, after checking the permissions and that queue's limit.
     fn destination(
         &self,
         name: &str,
@@ -268,7 +300,8 @@ impl Queues {
         redrive: &Redrive,
         scope: &Scope<'_>,
     ) -> Result<String, Failure> {
-        let (mut to, mut bytes) = (redrive.destination.clone(), MESSAGE_BYTES);
+        let mut to = redrive.destination.clone();
+        let mut bytes = MESSAGE_BYTES;
         if let Some(Message { payload, .. }) = self.get(name)?.backlog.get(sequence) {
             // A move copies the payload, and updates several indexes.
             scope.spend(16 * MESSAGE_BYTES + payload.len())?;
@@ -302,7 +335,8 @@ impl Queue {
     pub(super) fn receive_limits(&self, receive: Receive) -> Result<(usize, u32), Failure> {
         let limit = check::within("number of messages", receive.limit.max(1), &(1..=10))?;
         let seconds = receive.visibility_seconds.unwrap_or(self.settings().visibility_seconds());
-        Ok((limit as usize, check::within("visibility timeout", seconds, &VISIBILITY_SECONDS)?))
+        let seconds = check::within("visibility timeout", seconds, &VISIBILITY_SECONDS)?;
+        Ok((limit as usize, seconds))
     }
 
     /// Returns the messages for a receive, and whether it repeats an earlier attempt.
@@ -314,7 +348,8 @@ impl Queue {
     pub(super) fn peek(&self, peek: Peek, scope: &Scope<'_>) -> Result<QueueResult, Failure> {
         let limit = if peek.limit == 0 { DEFAULT_PEEK } else { peek.limit };
         let limit = check::within("limit", limit, &(1..=MAX_PEEK))? as usize;
-        let (mut next, mut messages) = (self.backlog.after(peek.after), Vec::new());
+        let mut next = self.backlog.after(peek.after);
+        let mut messages = Vec::new();
         while let Some(sequence) = next
             && let Some(message) = self.backlog.get(sequence)
             && messages.len() < limit
@@ -332,7 +367,8 @@ impl Queue {
 
     /// Checks that the queue's own limit allows `bytes` more.
     fn reserve(&self, bytes: u64) -> Result<(), Failure> {
-        let (name, needed) = (&self.definition.name, self.bytes() + bytes);
+        let name = &self.definition.name;
+        let needed = self.bytes() + bytes;
         match self.settings().max_bytes {
             Some(limit) if needed > limit => Err(Code::NoSpace.with(format!(
                 "the queue {name} would exceed its limit of {limit} bytes: consume messages, or raise the limit \
@@ -344,19 +380,17 @@ impl Queue {
 
     /// Returns the message whose latest receipt this is or, if `accepts_earlier`, whose receipt it ever was.
     fn redeem(&self, text: &str, accepts_earlier: bool) -> Result<(u64, Message), Failure> {
-        let mut parts = text.split('-').map(|part| u64::from_str_radix(part, 16));
-        let [Some(Ok(sequence)), Some(Ok(count @ 1..)), Some(Ok(_)), None] = [(); 4].map(|()| parts.next())
-        else {
+        let Some((sequence, count)) = parse_receipt(text) else {
             return Err(Code::InvalidReceipt.with("the receipt is not one that a receive returned"));
         };
         let is_meant = |Message { delivery, .. }: &Message| {
-            let earlier =
-                u32::try_from(count).ok().filter(|count| accepts_earlier && *count < delivery.receives);
-            receipt(sequence, &Delivery { receives: earlier.unwrap_or(delivery.receives), ..*delivery })
-                == text
+            let is_earlier = count < u64::from(delivery.receives);
+            let receives = if accepts_earlier && is_earlier { count as u32 } else { delivery.receives };
+            receipt(sequence, &Delivery { receives, ..*delivery }) == text
         };
         let stale = || Code::StaleReceipt.with("the message was deleted or has been received again");
-        Ok((sequence, self.backlog.get(sequence).filter(is_meant).ok_or_else(stale)?))
+        let message = self.backlog.get(sequence).filter(is_meant).ok_or_else(stale)?;
+        Ok((sequence, message))
     }
 }
 
@@ -364,7 +398,7 @@ impl Queue {
 fn present(sequence: u64, Message { payload, delivery }: &Message) -> QueueMessage {
     let stored = payload.load::<StoredMessage>();
     QueueMessage {
-        id: message_id(if stored.origin == 0 { sequence } else { stored.origin }, stored.sent_ms),
+        id: message_id(original_sequence(sequence, &stored), stored.sent_ms),
         sequence,
         content: stored.content,
         receipt: String::new(),
@@ -376,9 +410,24 @@ fn present(sequence: u64, Message { payload, delivery }: &Message) -> QueueMessa
     }
 }
 
-/// The time tells apart the receipts of a cluster and those of its restored backup.
+/// Returns the sequence number that a message was sent with, before any move to another queue.
+const fn original_sequence(sequence: u64, stored: &StoredMessage) -> u64 {
+    if stored.origin == 0 { sequence } else { stored.origin }
+}
+
+/// Formats a receipt. The time tells apart the receipts of a cluster and those of its restored backup.
 fn receipt(sequence: u64, delivery: &Delivery) -> String {
     format!("{sequence:x}-{:x}-{:x}", delivery.receives, delivery.first_received_ms)
+}
+
+/// Returns the sequence number and the receive count of a well-formed receipt.
+fn parse_receipt(text: &str) -> Option<(u64, u64)> {
+    let mut parts = text.split('-').map(|part| u64::from_str_radix(part, 16).ok());
+    let sequence = parts.next()??;
+    let receives = parts.next()??;
+    let _first_received_ms = parts.next()??;
+    let is_valid = receives > 0 && parts.next().is_none();
+    is_valid.then_some((sequence, receives))
 }
 
 fn sent(sequence: u64, sent_ms: u64) -> QueueMessage {
@@ -387,7 +436,10 @@ fn sent(sequence: u64, sent_ms: u64) -> QueueMessage {
 
 /// Formats a version 7 UUID, with the sequence number in place of the random bits.
 fn message_id(sequence: u64, sent_ms: u64) -> String {
-    let (time_high, time_low) = ((sent_ms >> 16) & 0xffff_ffff, sent_ms & 0xffff);
-    let (high, middle, low) = (sequence >> 60, (sequence >> 48) & 0xfff, sequence & 0xffff_ffff_ffff);
+    let time_high = (sent_ms >> 16) & 0xffff_ffff;
+    let time_low = sent_ms & 0xffff;
+    let high = sequence >> 60;
+    let middle = (sequence >> 48) & 0xfff;
+    let low = sequence & 0xffff_ffff_ffff;
     format!("{time_high:08x}-{time_low:04x}-7{high:03x}-8{middle:03x}-{low:012x}")
 }

@@ -1,5 +1,9 @@
-//! Task queues with the semantics of SQS. This module manages the queues, `delivery` their messages,
-//! and `tick` their timers.
+//! Task queues with the semantics of SQS.
+//!
+//! This module creates, configures and deletes queues. `delivery` sends and receives their messages, and `tick`
+//! runs their timers. Both work on a queue's `Backlog`, which stores and indexes the messages.
+//!
+//! Timeouts use the replicated clock. The Unix time of a command may go backwards, and is only for timestamps.
 
 mod backlog;
 mod check;
@@ -38,6 +42,11 @@ const MAX_LISTED: u32 = 1000;
 const QUEUE_BYTES: u64 = 512;
 
 /// All queues. Cloning takes constant time.
+///
+/// # Invariants
+/// - Each queue is stored under the name in its definition.
+/// - `bytes` is the sum of [`Queue::bytes`]. A queue changes only through [`Queues::edit`], which maintains it.
+/// - Every sequence number and position is at most `last_sequence`. [`Queues::next_sequence`] issues each once.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(super) struct Queues {
     queues: Tree<Arc<str>, Arc<Queue>>,
@@ -46,6 +55,13 @@ pub(super) struct Queues {
     bytes: u64,
 }
 
+/// One queue.
+///
+/// # Invariants
+/// - `definition` has passed [`check::changed`], so every setting but `max_bytes` is present and in range.
+/// - `definition_bytes` is the [`cost`] of `definition`.
+/// - The name fixes the type: only a `.fifo` queue has message groups and deduplication ids.
+/// - A dead-letter queue is another queue of the same type ([`Queues::check_target`]). It may have been deleted.
 #[derive(Clone, PartialEq, Debug)]
 struct Queue {
     /// Everything but the counts.
@@ -70,6 +86,7 @@ impl Queue {
     fn summarize(&self) -> QueueInfo {
         let QueueInfo { name, settings, created_ms, modified_ms, dead_letter_arn, .. } = &self.definition;
         let [ready, in_flight, delayed] = self.backlog.counts();
+        let oldest = self.backlog.oldest();
         QueueInfo {
             name: name.clone(),
             settings: settings.clone(),
@@ -77,7 +94,7 @@ impl Queue {
             annotations: Vec::new(),
             created_ms: *created_ms,
             modified_ms: *modified_ms,
-            oldest_sent_ms: self.backlog.oldest().map_or(0, |it| it.load::<StoredMessage>().sent_ms),
+            oldest_sent_ms: oldest.map_or(0, |payload| payload.load::<StoredMessage>().sent_ms),
             ready,
             in_flight,
             delayed,
@@ -87,6 +104,7 @@ impl Queue {
         }
     }
 
+    /// Deletes all messages and, from cluster version 4, the deduplication ids.
     fn purge(&mut self, scope: &Scope<'_>) {
         let garbage = &mut scope.garbage.borrow_mut();
         self.backlog.discard(garbage);
@@ -149,8 +167,8 @@ impl Queues {
             Action::Describe(_) => {
                 let queue = self.get(name)?;
                 scope.spend(queue.definition_bytes)?;
-                let (tags, annotations) =
-                    (queue.definition.tags.clone(), queue.definition.annotations.clone());
+                let tags = queue.definition.tags.clone();
+                let annotations = queue.definition.annotations.clone();
                 let queues = vec![QueueInfo { tags, annotations, ..queue.summarize() }];
                 Some(QueueResult { queues, ..QueueResult::default() })
             }
@@ -161,8 +179,8 @@ impl Queues {
             Action::Receive(receive) => {
                 let queue = self.get(name)?;
                 queue.receive_limits(*receive)?;
-                let is_empty = queue.backlog.available() == 0
-                    && queue.backlog.held_by(receive.attempt, scope.at.clock).next().is_none();
+                let is_retry = queue.backlog.held_by(receive.attempt, scope.at.clock).next().is_some();
+                let is_empty = !is_retry && queue.backlog.available() == 0;
                 is_empty.then(QueueResult::default)
             }
             Action::Peek(peek) => Some(self.get(name)?.peek(*peek, scope)?),
@@ -179,7 +197,8 @@ impl Queues {
         if let Some(result) = self.query(operation, scope)? {
             return Ok(result);
         }
-        let (name, mut result) = (&*operation.queue, QueueResult::default());
+        let name = &*operation.queue;
+        let mut result = QueueResult::default();
         match &operation.action {
             Some(Action::Create(change)) => self.create(name, change, scope)?,
             Some(Action::Update(change)) => self.update(name, change, scope)?,
@@ -206,9 +225,11 @@ impl Queues {
         let mut queues = Vec::new();
         for (name, queue) in self.queues.ascending(from).take_while(|(name, _)| name.starts_with(prefix)) {
             scope.spend(QUEUE_BYTES)?;
-            let is_wanted = ["", queue.settings().dead_letter_queue()].contains(&&*list.dead_letter_queue);
+            let filter = list.dead_letter_queue.as_str();
+            let is_wanted = filter.is_empty() || filter == queue.settings().dead_letter_queue();
             let may_read = || scope.authorize(Access::Read, Kind::Queue, name.as_bytes()).is_ok();
-            if is_wanted && (may_read() || scope.is_producer(Kind::Send, name.as_bytes())) {
+            let may_send = || scope.is_producer(Kind::Send, name.as_bytes());
+            if is_wanted && (may_read() || may_send()) {
                 queues.push(queue.summarize());
             }
             if queues.len() == limit as usize {
@@ -218,10 +239,11 @@ impl Queues {
         Ok(QueueResult { queues, ..QueueResult::default() })
     }
 
+    /// Creates a queue. If it exists with the requested settings and annotations, this succeeds without a change.
     fn create(&mut self, name: &str, change: &QueueChange, scope: &Scope<'_>) -> Result<(), Failure> {
         if let Ok(Queue { definition, .. }) = self.get(name) {
             let wanted = check::changed(definition, change)?;
-            if (&wanted.settings, &wanted.annotations) == (&definition.settings, &definition.annotations) {
+            if wanted.settings == definition.settings && wanted.annotations == definition.annotations {
                 return Ok(());
             }
             return Err(Code::Exists.with(format!("the queue {name} exists with other settings")));
@@ -243,9 +265,13 @@ impl Queues {
         if !change.tags.is_empty() || !change.annotations.is_empty() {
             scope.reserve(cost(&definition).saturating_sub(cost(old)))?;
         }
-        self.edit(name, |queue| (queue.definition_bytes, queue.definition) = (cost(&definition), definition))
+        self.edit(name, |queue| {
+            queue.definition_bytes = cost(&definition);
+            queue.definition = definition;
+        })
     }
 
+    /// Validates a change, and returns the definition that results from it.
     fn define(&self, old: &QueueInfo, change: &QueueChange, scope: &Scope<'_>) -> Result<QueueInfo, Failure> {
         let target = change.settings.as_ref().map_or("", QueueSettings::dead_letter_queue);
         if !target.is_empty() {
@@ -257,13 +283,18 @@ impl Queues {
         Ok(QueueInfo { modified_ms: scope.time_ms, ..check::changed(old, change)? })
     }
 
+    /// Adds an empty queue. Its name must not be in use.
     fn insert(&mut self, definition: QueueInfo) {
-        let (name, definition_bytes) = (Arc::from(&*definition.name), cost(&definition));
-        let (backlog, deduplication) = (Backlog::new(check::is_fifo(&name)), Deduplication::default());
-        self.bytes += definition_bytes;
-        let totals = QueueTotals::default();
-        self.queues
-            .insert(name, Arc::new(Queue { definition, definition_bytes, backlog, deduplication, totals }));
+        let name: Arc<str> = Arc::from(&*definition.name);
+        let queue = Queue {
+            definition_bytes: cost(&definition),
+            definition,
+            backlog: Backlog::new(check::is_fifo(&name)),
+            deduplication: Deduplication::default(),
+            totals: QueueTotals::default(),
+        };
+        self.bytes += queue.definition_bytes;
+        self.queues.insert(name, Arc::new(queue));
     }
 
     fn get(&self, name: &str) -> Result<&Queue, Failure> {

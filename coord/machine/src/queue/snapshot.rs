@@ -1,4 +1,7 @@
 //! Converts queues to and from snapshot records.
+//!
+//! The last sequence number comes first. Each queue follows in name order: its definition, totals, messages and
+//! deduplication ids. Restoring rebuilds the indexes, sizes and hashes by inserting each record.
 
 use std::{iter::once, ops::Bound::Unbounded};
 
@@ -10,6 +13,7 @@ use super::{
     Queues,
     backlog::{Attempt, Delivery, Message},
     check,
+    timer::Timer,
 };
 use crate::messaging::Payload;
 
@@ -39,8 +43,10 @@ impl Queues {
 
     /// Adds the next record of a snapshot. Returns `None` if it is invalid.
     pub(crate) fn restore(&mut self, record: QueueRecord) -> Option<()> {
+        // Queues arrive in name order, so a record belongs to the one with the highest name.
         let current = self.queues.descending::<str>(Unbounded).next().map(|(name, _)| name.clone());
         let is_used = |sequence| (1..=self.last_sequence).contains(&sequence);
+        // Counters must be in the lower half of their range, so that incrementing them cannot overflow.
         match record.record? {
             Record::LastSequence(sequence @ ..=0x7fff_ffff_ffff_ffff) if current.is_none() => {
                 self.last_sequence = sequence;
@@ -57,10 +63,12 @@ impl Queues {
                 } else {
                     attempt == Attempt::default() && position <= self.last_sequence
                 };
-                is_valid.then_some(())?;
+                if !is_valid {
+                    return None;
+                }
                 let payload = Payload::restore::<StoredMessage>(&stored)?;
-                let delivery =
-                    Delivery { receives, first_received_ms, timer: timer.map(Into::into), position, attempt };
+                let timer = timer.map(Timer::from);
+                let delivery = Delivery { receives, first_received_ms, timer, position, attempt };
                 let inserted = self.edit(&current?, |queue| {
                     let is_new = queue.backlog.get(sequence).is_none();
                     is_new.then(|| queue.backlog.insert(sequence, Message { payload, delivery }))

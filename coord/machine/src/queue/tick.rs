@@ -1,4 +1,7 @@
 //! What ticks do to queues, and when the next one is needed (decision 44).
+//!
+//! A tick is a log entry that advances the replicated clock. It starts and ends timers, deletes ready messages whose
+//! retention period has ended, and forgets old deduplication ids. Its work is bounded, so any of these can be late.
 
 use std::sync::Arc;
 
@@ -20,6 +23,7 @@ const AT_ONCE_MS: u64 = 1;
 /// The limit on the timers and expiries that one tick handles, so that it does not delay other commands. The
 /// rest wait for the next tick.
 const MAX_STEPS: u64 = 1000;
+/// The same limit before cluster version 4.
 const MAX_STEPS_UNREVISED: u64 = 50_000;
 
 /// Moving a dead letter counts as one more step for each this many bytes.
@@ -36,36 +40,42 @@ impl Queues {
     /// Returns how long after `at` the next tick is needed, if one is.
     pub(crate) fn tick_interval_ms(&self, at: Moment) -> Option<u64> {
         let interval = self.queues.iter().filter_map(|(_, queue)| queue.tick_interval_ms(at)).min()?;
-        Some(interval.min(if at.is_revised { LONG_MS } else { Ticker::EVERY_MS }))
+        let longest = if at.is_revised { LONG_MS } else { Ticker::EVERY_MS };
+        Some(interval.min(longest))
     }
 
     /// Runs the timers after the replicated clock has advanced.
     pub(crate) fn tick(&mut self, from: u64, to: Moment) {
         if to.is_revised && to.clock - from > Ticker::MOST_MS {
             // An id that is new since the last tick may have arrived at the very end of this long one.
+            let seen_at = to.clock - Ticker::MOST_MS;
             for name in self.names(|queue| queue.deduplication.seen_at(from).next().is_some()) {
-                let _exists =
-                    self.edit(&name, |queue| queue.deduplication.postpone(from, to.clock - Ticker::MOST_MS));
+                let _exists = self.edit(&name, |queue| queue.deduplication.postpone(from, seen_at));
             }
         }
         let mut due = self.names(|queue| {
-            queue.backlog.due(from, to.clock).is_some()
-                || queue.next_expiry(to).is_some_and(|at| at <= to.clock)
+            let has_due_timer = queue.backlog.due(from, to.clock).is_some();
+            has_due_timer || queue.next_expiry(to).is_some_and(|at| at <= to.clock)
         });
         // Take turns, so that a burst in one queue does not hold up the timers of the others.
         if to.is_revised && !due.is_empty() {
             let first = to.clock % due.len() as u64;
             due.rotate_left(first as usize);
         }
-        let (mut steps, most) = (0, if to.is_revised { MAX_STEPS } else { MAX_STEPS_UNREVISED });
-        while !due.is_empty() && steps < most {
+        let max_steps = if to.is_revised { MAX_STEPS } else { MAX_STEPS_UNREVISED };
+        let mut steps = 0;
+        while !due.is_empty() && steps < max_steps {
+            // Each round takes one step in every queue, and drops the queues that have nothing left to do.
             due.retain(|name| {
-                if to.is_revised && steps >= most {
+                if to.is_revised && steps >= max_steps {
                     return false;
                 }
-                let copied = self.step(name, from, to).ok().flatten();
-                steps += 1 + copied.filter(|_| to.is_revised).unwrap_or(0) / BYTES_PER_STEP;
-                copied.is_some()
+                steps += 1;
+                let Ok(Some(copied)) = self.step(name, from, to) else { return false };
+                if to.is_revised {
+                    steps += copied / BYTES_PER_STEP;
+                }
+                true
             });
         }
     }
@@ -76,7 +86,8 @@ impl Queues {
 
     /// Handles one due timer or expiry. If there was one, returns how many bytes that has copied.
     fn step(&mut self, name: &str, from: u64, to: Moment) -> Result<Option<u64>, Failure> {
-        let (queue, mut copied) = (self.get(name)?, 0);
+        let queue = self.get(name)?;
+        let mut copied = 0;
         if let Some(sequence) = queue.backlog.due(from, to.clock)
             && let Some(message) = queue.backlog.get(sequence)
         {
@@ -119,13 +130,18 @@ impl Queue {
 
     /// Returns the clock at which a message or a deduplication id expires next.
     fn next_expiry(&self, at: Moment) -> Option<u64> {
-        self.retention_end(at).map(|(_, end)| end).into_iter().chain(self.deduplication.next_expiry()).min()
+        let message = self.retention_end(at).map(|(_, end)| end);
+        let id = self.deduplication.next_expiry();
+        message.into_iter().chain(id).min()
     }
 
     /// Returns the oldest ready message, and the clock at which its retention period has certainly ended.
     fn retention_end(&self, at: Moment) -> Option<(u64, u64)> {
         let (sequence, payload) = self.backlog.first_ready()?;
-        let end = certainly_after(payload.load::<Enqueued>().enqueued, self.settings().retention_seconds());
-        Some((*sequence, end.saturating_add(if at.is_revised { LONG_MS } else { 0 })))
+        let enqueued = payload.load::<Enqueued>().enqueued;
+        let end = certainly_after(enqueued, self.settings().retention_seconds());
+        // The message may have arrived at the very end of a long tick.
+        let margin = if at.is_revised { LONG_MS } else { 0 };
+        Some((*sequence, end.saturating_add(margin)))
     }
 }

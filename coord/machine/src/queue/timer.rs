@@ -2,11 +2,15 @@
 
 use quorate_coord_api::pb::messaging::TimerRecord;
 
+/// The delay or visibility timeout of a message.
+///
 /// The clock lags real time by what has passed since the last tick. Like a lease's TTL, a timer therefore
 /// starts at the second tick after it was set, which is the first one that was certainly measured later.
+///
+/// The backlog's index relies on the derived order: starting timers by `set_at`, then running ones by `deadline`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Timer {
-    /// `seconds` is at least 1.
+    /// `seconds` is at least 1 ([`Timer::set`]), because 0 marks a running timer in a [`TimerRecord`].
     Starting {
         set_at: u64,
         seconds: u32,
