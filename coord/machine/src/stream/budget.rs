@@ -35,7 +35,10 @@ pub(super) fn too_large() -> Failure {
 
 /// Returns an entry if it fits in the response. Without a payload, it has no fields.
 pub(super) fn load(scope: &Scope<'_>, id: Id, payload: Option<&Payload>) -> Option<StreamEntry> {
-    scope.respond_with(ITEM_BYTES + payload.map_or(0, Payload::len)).then_some(())?;
+    if !scope.respond_with(ITEM_BYTES + payload.map_or(0, Payload::len)) {
+        return None;
+    }
     let fields = payload.map(|payload| payload.load::<StoredEntry>().fields).unwrap_or_default();
-    scope.respond_with(ITEM_BYTES * fields.len() as u64).then(|| StreamEntry { id: Some(unpack(id)), fields })
+    let fields_fit = scope.respond_with(ITEM_BYTES * fields.len() as u64);
+    fields_fit.then(|| StreamEntry { id: Some(unpack(id)), fields })
 }

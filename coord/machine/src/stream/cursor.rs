@@ -14,9 +14,12 @@ use crate::{
 /// The entries of a range that have not been taken yet. It keeps them in memory even if they are deleted.
 #[derive(Debug)]
 pub struct EntryCursor {
+    /// A copy-on-write clone of all the stream's entries.
     entries: Tree<Id, Payload>,
+    /// The inclusive bound at which the remaining entries start, if there are any.
     next: Id,
     reverse: bool,
+    /// How many entries remain. This alone marks the end of the range.
     left: usize,
 }
 
@@ -30,7 +33,8 @@ impl Streams {
         check_name("a stream's name", name)?;
         scope.authorize(Access::Read, Kind::Stream, name)?;
         let entries = self.streams.get(name).map(|stream| stream.entries.clone()).unwrap_or_default();
-        let (first, last) = (range.first.map_or(0, pack), range.last.map_or(Id::MAX, pack));
+        let first = range.first.map_or(0, pack);
+        let last = range.last.map_or(Id::MAX, pack);
         let count = if first <= last { entries.count(Some(&first), Included(&last)) } else { 0 };
         let next = if range.reverse { last } else { first };
         Ok(EntryCursor { entries, next, reverse: range.reverse, left: count.min(at_most(range.limit)) })
@@ -57,7 +61,9 @@ impl EntryCursor {
 
     /// Takes entries until they have `bytes`, which must not be 0.
     pub fn take(&mut self, bytes: u64) -> Vec<StreamEntry> {
-        let (mut taken, mut total, mut next) = (Vec::new(), 0, self.next);
+        let mut taken = Vec::new();
+        let mut total = 0;
+        let mut next = self.next;
         for (id, payload) in self.iter() {
             next = *id;
             if total >= bytes {
@@ -73,7 +79,7 @@ impl EntryCursor {
 
     fn iter(&self) -> impl Iterator<Item = &(Id, Payload)> {
         let from = Included(&self.next);
-        if self.reverse { self.entries.descending(from) } else { self.entries.ascending(from) }
-            .take(self.left)
+        let entries = if self.reverse { self.entries.descending(from) } else { self.entries.ascending(from) };
+        entries.take(self.left)
     }
 }

@@ -1,4 +1,8 @@
 //! Deletes entries with regard to the groups that still need them, as XDELEX and XACKDEL do.
+//!
+//! A request that names a group first acknowledges each entry there, and skips those that are not pending in it.
+//! `References` then decides about the other groups: `Keep` leaves the entry pending in them, `Delete` removes it
+//! from them, and `Respect` does not delete an entry that any group has yet to read or acknowledge.
 
 use std::collections::BTreeSet;
 
@@ -14,17 +18,20 @@ const LOOKUP_BYTES: usize = 16;
 
 impl Stream {
     pub(super) fn discard(&self, request: &DiscardEntries, scope: &Scope<'_>) -> Result<Plan, Failure> {
-        let (own, references) = (request.group.as_deref(), request.references());
-        let others =
-            || self.groups.iter().filter(|(name, _)| references != References::Keep && Some(&**name) != own);
+        let references = request.references();
+        let own = request.group.as_deref();
         let own_group = own.and_then(|name| self.groups.get(name));
-        let (mut seen, mut deleted) = (BTreeSet::new(), Vec::new());
+        let others = || self.groups.iter().filter(|(name, _)| Some(&**name) != own);
+        let mut seen = BTreeSet::new();
+        let mut deleted = Vec::new();
+        // The entries that stop being pending, each with its group.
         let mut released: Vec<(Name, Id)> = Vec::new();
         let mut result = StreamResult::default();
         for id in request.ids.iter().copied().map(pack) {
             let is_first = seen.insert(id);
             if let Some(name) = own {
-                if !is_first || own_group.is_none_or(|group| group.pending.get(&id).is_none()) {
+                let is_pending = own_group.is_some_and(|group| group.pending.get(&id).is_some());
+                if !is_first || !is_pending {
                     result.push_discarded(Discarded::NotFound);
                     continue;
                 }
@@ -46,11 +53,9 @@ impl Stream {
             }
             let exists = is_first && self.entries.get(&id).is_some();
             deleted.extend(exists.then_some(id));
-            result.push_discarded(if exists || own.is_some() {
-                Discarded::Deleted
-            } else {
-                Discarded::NotFound
-            });
+            // An acknowledged entry is reported as deleted even if it was already gone.
+            let outcome = if exists || own.is_some() { Discarded::Deleted } else { Discarded::NotFound };
+            result.push_discarded(outcome);
         }
         let changes = !released.is_empty() || !deleted.is_empty();
         let edit = move |stream: &mut Self| {

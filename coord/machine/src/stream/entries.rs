@@ -1,4 +1,6 @@
 //! Appends, reads and deletes the entries of a stream.
+//!
+//! Deleting an entry here does not touch the groups, so it can remain pending. `discard` takes them into account.
 
 use std::{
     collections::BTreeSet,
@@ -19,17 +21,20 @@ const ENTRY_BYTES: u64 = 64;
 /// An entry with this many fields still fits in a response.
 pub(super) const MAX_FIELDS: usize = 16_384;
 
-/// The oldest entries and the expired idempotency keys that an operation deletes.
+/// How many of the oldest entries and of the expired idempotency keys an operation deletes.
 #[derive(Clone, Copy, Default)]
 struct Cut {
+    /// May include the entry that the same operation appends.
     entries: usize,
     keys: usize,
+    /// The quota that this frees.
     bytes: u64,
+    /// Whether the request's budget ran out before the trim was complete.
     more: bool,
 }
 
 impl Stream {
-    /// `creation` is the cost of creating the stream.
+    /// Plans an append and its trim. `creation` is the cost of creating the stream, or 0 if it exists.
     pub(super) fn append(
         &self,
         name: &[u8],
@@ -48,10 +53,15 @@ impl Stream {
         let id = self.next_id(append, scope.time_ms)?;
         let payload = Payload::store(&StoredEntry { fields: append.fields.clone() });
         let cut = self.cut(append.trim.as_ref(), Some((id, &payload)), scope)?;
-        let added = creation + cost(&payload) + key.as_ref().map_or(0, Remembered::bytes);
+        let key_bytes = key.as_ref().map_or(0, Remembered::bytes);
+        let added = creation + cost(&payload) + key_bytes;
+        // An append that frees as much as it adds is accepted even by a full stream.
         let growth = added.saturating_sub(cut.bytes);
-        if self.max_bytes > 0 && growth > 0 && self.bytes(name) + growth > self.max_bytes {
-            let (needed, name, limit) = (self.bytes(name) + growth, name.escape_ascii(), self.max_bytes);
+        let needed = self.bytes(name) + growth;
+        let limit = self.max_bytes;
+        let is_over_limit = limit > 0 && needed > limit;
+        if growth > 0 && is_over_limit {
+            let name = name.escape_ascii();
             let why = format!(
                 "the stream {name} would exceed its limit of {limit} bytes: trim it, or raise the limit to at \
                  least {needed}"
@@ -70,12 +80,14 @@ impl Stream {
         }))
     }
 
+    /// Returns the id of a new entry, which is above `last_id` even if the time has gone backwards.
     fn next_id(&self, append: &Append, time_ms: u64) -> Result<Id, Failure> {
         let exhausted =
             || Code::Limit.with("The stream has exhausted the last possible ID, unable to add more items");
         let lowest = unpack(self.last_id.checked_add(1).ok_or_else(exhausted)?);
         let ms = append.ms.unwrap_or_else(|| time_ms.max(lowest.ms));
-        let sequence = append.sequence.unwrap_or(if ms == lowest.ms { lowest.sequence } else { 0 });
+        let next_sequence = if ms == lowest.ms { lowest.sequence } else { 0 };
+        let sequence = append.sequence.unwrap_or(next_sequence);
         let id = pack(EntryId { ms, sequence });
         if id > self.last_id {
             return Ok(id);
@@ -88,7 +100,8 @@ impl Stream {
     pub(super) fn trim(&self, trim: &Trim, scope: &Scope<'_>) -> Result<Plan, Failure> {
         let cut = self.cut(Some(trim), None, scope)?;
         let result = StreamResult { more: cut.more, ..counted(cut.entries) };
-        Ok(Plan::edit(result, move |stream| stream.remove_oldest(cut)).only_if(cut.entries + cut.keys > 0))
+        let deletes_any = cut.entries + cut.keys > 0;
+        Ok(Plan::edit(result, move |stream| stream.remove_oldest(cut)).only_if(deletes_any))
     }
 
     /// Finds what to delete once `new` has been appended.
@@ -108,8 +121,11 @@ impl Stream {
                     Keep::MaxLength(most) => (length - cut.entries) as u64 <= most,
                     Keep::MinId(lowest) => id >= pack(lowest),
                 };
-                cut.more = !is_kept && !budget::visit(scope, cut.entries);
-                if is_kept || cut.more {
+                if is_kept {
+                    break;
+                }
+                if !budget::visit(scope, cut.entries) {
+                    cut.more = true;
                     break;
                 }
                 cut.entries += 1;
@@ -129,7 +145,7 @@ impl Stream {
     fn remove_oldest(&mut self, cut: Cut) {
         for _ in 0..cut.entries {
             if let Some((id, payload)) = self.entries.pop_first() {
-                self.forget(id, &payload);
+                self.account_for_removal(id, &payload);
             }
         }
         self.keys.forget_oldest(cut.keys);
@@ -141,8 +157,8 @@ impl Stream {
         self.entries.insert(id, payload);
     }
 
-    /// Accounts for an entry that has been removed.
-    fn forget(&mut self, id: Id, payload: &Payload) {
+    /// Updates the size and the hash. It must follow every removal from `entries`.
+    fn account_for_removal(&mut self, id: Id, payload: &Payload) {
         self.entry_bytes -= cost(payload);
         self.contents.subtract(payload.hash(super::halves(id)));
     }
@@ -154,18 +170,20 @@ impl Stream {
         Plan::edit(counted(count), move |stream| stream.remove_entries(ids)).only_if(count > 0)
     }
 
+    /// Deletes entries by id. They must exist, or `max_deleted_id` could exceed `last_id`.
     pub(super) fn remove_entries(&mut self, ids: impl IntoIterator<Item = Id>) {
         for id in ids {
             if let Some(payload) = self.entries.remove(&id) {
-                self.forget(id, &payload);
+                self.account_for_removal(id, &payload);
             }
             self.max_deleted_id = self.max_deleted_id.max(id);
         }
     }
 
-    /// The messages are those of XSETID, which Redis clients may match on.
+    /// Plans an XSETID. The error messages are those of Redis, because clients may match on them.
     pub(super) fn set_last_id(&self, set: &SetLastId) -> Result<Plan, Failure> {
-        let (id, max_deleted_id) = (set.id.map_or(0, pack), set.max_deleted_id.map_or(0, pack));
+        let id = set.id.map_or(0, pack);
+        let max_deleted_id = set.max_deleted_id.map_or(0, pack);
         for (bound, what) in [
             (max_deleted_id, "the provided max_deleted_entry_id"),
             (self.max_deleted_id, "current max_deleted_entry_id"),
@@ -183,7 +201,8 @@ impl Stream {
             return Err(Code::Invalid.with(why));
         }
         Ok(Plan::edit(StreamResult::default(), move |stream| {
-            (stream.last_id, stream.entries_added) = (id, entries_added);
+            stream.last_id = id;
+            stream.entries_added = entries_added;
             if max_deleted_id > 0 {
                 stream.max_deleted_id = max_deleted_id;
             }
@@ -191,7 +210,8 @@ impl Stream {
     }
 
     pub(super) fn range(&self, range: &ReadRange, scope: &Scope<'_>) -> StreamResult {
-        let (first, last) = (range.first.map_or(0, pack), range.last.map_or(Id::MAX, pack));
+        let first = range.first.map_or(0, pack);
+        let last = range.last.map_or(Id::MAX, pack);
         let entries = if range.reverse {
             self.entries.descending(Included(&last))
         } else {
@@ -204,7 +224,7 @@ impl Stream {
         self.read_after(read.after.map_or(self.last_id, pack), read.limit, scope)
     }
 
-    /// The result's id is the last one returned, or else `after`.
+    /// Reads the entries above `after`. The result's id is the last one returned, or else `after`.
     pub(super) fn read_after(&self, after: Id, limit: u64, scope: &Scope<'_>) -> StreamResult {
         let mut is_cut = false;
         let entries = self.entries.ascending(Excluded(&after)).take_while(|_| {
@@ -213,7 +233,8 @@ impl Stream {
         });
         let mut result = load_all(entries, limit, scope);
         result.more |= is_cut;
-        StreamResult { id: result.entries.last().map_or(Some(unpack(after)), |entry| entry.id), ..result }
+        result.id = result.entries.last().map_or(Some(unpack(after)), |entry| entry.id);
+        result
     }
 
     pub(super) fn last_entry(&self) -> Option<&(Id, Payload)> {

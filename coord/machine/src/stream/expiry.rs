@@ -17,8 +17,9 @@ impl Streams {
 
     /// Deletes a bounded number of the streams that have expired by `time_ms`.
     pub(crate) fn expire(&mut self, time_ms: u64, garbage: &mut Garbage) {
-        let due = self.expiries.iter().map_while(|((at, name), ())| (*at <= time_ms).then(|| name.clone()));
-        for name in Vec::from_iter(due.take(MAX_EXPIRED)) {
+        let due = self.expiries.iter().take_while(|((at, _), ())| *at <= time_ms);
+        let names = due.take(MAX_EXPIRED).map(|((_, name), ())| name.clone());
+        for name in Vec::from_iter(names) {
             self.remove(&name, garbage);
         }
     }
@@ -47,10 +48,15 @@ impl Stream {
     ) -> Plan {
         let old = Some(self.expires_ms).filter(|time| *time != 0);
         let new = after_ms.map(|after| scope.time_ms.saturating_add(after));
+        // A stream without an expiry compares as expiring last.
         let order = new.unwrap_or(u64::MAX).cmp(&old.unwrap_or(u64::MAX));
-        let holds = if_expiring.is_none_or(|wanted| wanted == old.is_some())
-            && if_later.is_none_or(|later| order == if later { Ordering::Greater } else { Ordering::Less });
-        match (holds, after_ms) {
+        let order_holds = match if_later {
+            Some(true) => order == Ordering::Greater,
+            Some(false) => order == Ordering::Less,
+            None => true,
+        };
+        let presence_holds = if_expiring.is_none_or(|wanted| wanted == old.is_some());
+        match (presence_holds && order_holds, after_ms) {
             (false, _) => Plan::answer(counted(0)),
             (true, Some(0)) => Plan { result: counted(1), change: Some(Change::Remove) },
             (true, _) => Plan::edit(counted(1), move |stream| stream.expires_ms = new.unwrap_or(0)),

@@ -19,10 +19,19 @@ const GROUP_BYTES: u64 = 256;
 const CONSUMER_BYTES: u64 = 192;
 pub(super) const PENDING_BYTES: u64 = 96;
 
+/// A consumer group. An entry is *pending* from its delivery to a consumer until it is acknowledged.
+///
+/// # Invariants
+/// - Each pending entry names an existing consumer, and a consumer's `pending` has exactly the ids that name it.
+///   Only [`Group::set_pending`] changes either side, and a consumer is removed only after its last pending entry.
+/// - `consumer_bytes` is the sum of [`consumer_cost`] over `consumers`.
+///
+/// A pending entry may have been deleted from the stream. It may also be above `last_delivered`, after a forced
+/// claim or after the group was moved back.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(super) struct Group {
+    /// The next read of new entries starts after this id. A client can set it to any value.
     pub(super) last_delivered: Id,
-    /// Each of these is also in the `pending` of its consumer.
     pub(super) pending: Tree<Id, Pending>,
     pub(super) consumers: Tree<Name, Consumer>,
     consumer_bytes: u64,
@@ -34,7 +43,9 @@ pub(super) struct Group {
 pub(super) struct Consumer {
     /// Shared with its pending entries.
     pub(super) name: Name,
+    /// The time of its last recorded read or claim, or of its creation.
     pub(super) seen_ms: u64,
+    /// When it last claimed an entry, or read a new one that became pending.
     pub(super) active_ms: Option<u64>,
     pub(super) pending: Tree<Id, ()>,
 }
@@ -77,7 +88,8 @@ impl Group {
     /// Records that a consumer was seen, creating it if necessary.
     pub(super) fn see(&mut self, name: &Name, seen_ms: u64, active_ms: Option<u64>) {
         if let Some(consumer) = self.consumers.get_mut(&**name) {
-            (consumer.seen_ms, consumer.active_ms) = (seen_ms, active_ms.or(consumer.active_ms));
+            consumer.seen_ms = seen_ms;
+            consumer.active_ms = active_ms.or(consumer.active_ms);
             return;
         }
         self.consumer_bytes += consumer_cost(name);
@@ -91,13 +103,17 @@ impl Group {
             Some(new) => self.pending.insert(id, new.clone()),
             None => self.pending.remove(&id),
         };
-        old.iter().for_each(|old| self.contents.subtract(old.hash(id)));
-        new.iter().for_each(|new| self.contents.add(new.hash(id)));
-        if let Some(consumer) = old.and_then(|old| self.consumers.get_mut(&*old.consumer)) {
-            consumer.pending.remove(&id);
+        if let Some(old) = old {
+            self.contents.subtract(old.hash(id));
+            if let Some(consumer) = self.consumers.get_mut(&*old.consumer) {
+                consumer.pending.remove(&id);
+            }
         }
-        if let Some(consumer) = new.and_then(|new| self.consumers.get_mut(&*new.consumer)) {
-            consumer.pending.insert(id, ());
+        if let Some(new) = new {
+            self.contents.add(new.hash(id));
+            if let Some(consumer) = self.consumers.get_mut(&*new.consumer) {
+                consumer.pending.insert(id, ());
+            }
         }
     }
 }
@@ -109,7 +125,7 @@ impl Stream {
         self.groups.get(name).ok_or_else(|| Code::NoGroup.with(missing()))
     }
 
-    /// Changes a group, if it exists, and keeps the stream's size up to date.
+    /// Changes a group, if it exists, and keeps the stream's size and hash up to date.
     pub(super) fn edit_group<T>(&mut self, name: &[u8], change: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let group = self.groups.get_mut(name)?;
         self.delivery_bytes -= group.delivery_bytes();
@@ -127,14 +143,15 @@ impl Stream {
         self.groups.insert(name.into(), group);
     }
 
-    /// `creation` is the cost of creating the stream.
+    /// Plans a new group. `creation` is the cost of creating the stream, or 0 if it exists.
     pub(super) fn create_group(
         &self,
         create: &CreateGroup,
         creation: u64,
         scope: &Scope<'_>,
     ) -> Result<Plan, Failure> {
-        let (name, after) = (create.group.clone(), create.after.map_or(self.last_id, pack));
+        let name = create.group.clone();
+        let after = create.after.map_or(self.last_id, pack);
         check_name("a group's name", &name)?;
         if self.groups.get(&*name).is_some() {
             return Err(Code::Exists.with(format!("the consumer group {} exists", name.escape_ascii())));
@@ -153,7 +170,8 @@ impl Stream {
     }
 
     pub(super) fn remove_group(&self, name: &Bytes, found: bool) -> Plan {
-        let (name, exists) = (name.clone(), self.groups.get(&**name).is_some());
+        let exists = self.groups.get(&**name).is_some();
+        let name = name.clone();
         let remove = move |stream: &mut Self| {
             if let Some(group) = stream.groups.remove(&*name) {
                 stream.contents.subtract(group.hash(&name));
@@ -164,6 +182,8 @@ impl Stream {
         Plan::edit(StreamResult { found, ..counted(exists.into()) }, remove).only_if(exists)
     }
 
+    /// Plans to remove a consumer and its pending entries. If the budget covers only some of them, the consumer
+    /// stays, and the result has `more` set.
     pub(super) fn remove_consumer(&self, remove: &GroupConsumer, scope: &Scope<'_>) -> Result<Plan, Failure> {
         let Some(consumer) = self.group(&remove.group)?.consumers.get(&*remove.consumer) else {
             return Ok(Plan::answer(counted(0)));
@@ -171,8 +191,10 @@ impl Stream {
         let pending = consumer.pending.iter().enumerate();
         let ids: Vec<Id> =
             pending.map_while(|(n, (id, ()))| budget::visit(scope, n).then_some(*id)).collect();
-        let (name, more) = (consumer.name.clone(), ids.len() < consumer.pending.len());
-        Ok(Plan::edit_group(StreamResult { more, ..counted(ids.len()) }, &remove.group, move |group| {
+        let name = consumer.name.clone();
+        let more = ids.len() < consumer.pending.len();
+        let result = StreamResult { more, ..counted(ids.len()) };
+        Ok(Plan::edit_group(result, &remove.group, move |group| {
             ids.into_iter().for_each(|id| group.set_pending(id, None));
             if !more {
                 group.consumers.remove(&*name);

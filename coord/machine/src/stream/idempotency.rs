@@ -17,20 +17,31 @@ const MAX: IdempotencySettings = IdempotencySettings { seconds: 86_400, keys: 10
 const KEY_BYTES: u64 = 256;
 
 /// The keys of one stream. Expired keys are ignored, and the next appends and trims delete them.
+///
+/// # Invariants
+/// - `by_key` and `by_producer` index exactly the keys in `by_age`, `producers` counts their distinct producers, and
+///   `bytes` is their size. Only [`Keys::insert`] and [`Keys::forget`] change these.
+/// - Serial numbers are in `1..=added`.
+/// - A producer has each key once, and at most `settings.keys` in all. [`Keys::add`] evicts to keep it so, and a
+///   change of the settings drops all keys.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Keys {
     settings: IdempotencySettings,
     /// By serial number, which is the order of appending.
     by_age: Tree<u64, Remembered>,
+    /// Serial numbers by producer and key.
     by_key: Tree<(Name, Name), u64>,
+    /// The producer and serial number of each key, so a producer's oldest key comes first.
     by_producer: Tree<(Name, u64), ()>,
     producers: u64,
     /// The last serial number.
     added: u64,
+    /// How many appends were recognized as repetitions.
     duplicates: u64,
     bytes: u64,
 }
 
+/// An idempotency key, and the entry that its first append added.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Remembered {
     pub(super) producer: Name,
@@ -92,8 +103,8 @@ impl Keys {
 
     pub(super) fn configure(&self, change: IdempotencySettings) -> Result<Plan, Failure> {
         let or = |new, old| if new == 0 { old } else { new };
-        let (seconds, keys) =
-            (or(change.seconds, self.settings.seconds), or(change.keys, self.settings.keys));
+        let seconds = or(change.seconds, self.settings.seconds);
+        let keys = or(change.keys, self.settings.keys);
         let settings = IdempotencySettings { seconds, keys };
         let empty = Self::restored(settings, self.added, self.duplicates).ok_or_else(|| {
             let IdempotencySettings { seconds, keys } = MAX;
@@ -105,7 +116,8 @@ impl Keys {
 
     /// Returns the entry that an earlier append with the same key added.
     pub(super) fn find(&self, new: &Remembered) -> Option<Id> {
-        let old = self.by_age.get(self.by_key.get(&new.name())?)?;
+        let serial = self.by_key.get(&new.name())?;
+        let old = self.by_age.get(serial)?;
         (!self.is_expired(old, new.added_ms)).then_some(old.id)
     }
 
@@ -122,6 +134,7 @@ impl Keys {
         self.duplicates = self.duplicates.saturating_add(1);
     }
 
+    /// Remembers a key that [`Keys::find`] did not find. If its producer is at the limit, evicts that one's oldest key.
     pub(super) fn add(&mut self, key: Remembered) {
         if let Some(&expired) = self.by_key.get(&key.name()) {
             self.forget(expired);
@@ -160,6 +173,7 @@ impl Keys {
         self.producers -= u64::from(self.count(&key.producer) == 0);
     }
 
+    /// Returns how many keys a producer has.
     fn count(&self, producer: &Name) -> usize {
         let rank = |serial: u64| self.by_producer.rank(&(producer.clone(), serial));
         rank(u64::MAX) - rank(0)

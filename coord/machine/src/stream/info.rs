@@ -32,8 +32,10 @@ impl Streams {
         list: &ListStreams,
         scope: &Scope<'_>,
     ) -> Result<StreamResult, Failure> {
-        let (limit, mut result) = (list_limit(list.limit)?, StreamResult::default());
-        let from = list.after.as_deref().filter(|after| *after >= prefix).map_or(Included(prefix), Excluded);
+        let limit = list_limit(list.limit)?;
+        let after = list.after.as_deref().filter(|after| *after >= prefix);
+        let from = after.map_or(Included(prefix), Excluded);
+        let mut result = StreamResult::default();
         for (name, stream) in self.streams.ascending(from).take_while(|(name, _)| name.starts_with(prefix)) {
             if result.streams.len() == limit {
                 break;
@@ -52,8 +54,10 @@ impl Streams {
         Ok(result)
     }
 
+    /// Lists streams in the order of their creation. The result's count is the next cursor, or 0 at the end.
     pub(super) fn scan(&self, scan: ScanStreams, scope: &Scope<'_>) -> Result<StreamResult, Failure> {
-        let (mut rest, mut streams) = (self.by_serial.ascending(Included(&scan.cursor)), Vec::new());
+        let mut rest = self.by_serial.ascending(Included(&scan.cursor));
+        let mut streams = Vec::new();
         for (_, name) in rest.by_ref().take(list_limit(scan.limit)?) {
             budget::require(scope, name.len())?;
             if may_read(name, scope) {
@@ -128,7 +132,8 @@ impl Stream {
         } else {
             load_all(self.entries.first().into_iter().chain(self.last_entry()), 0, scope)
         };
-        if result.more && !(full && scope.at.is_revised) {
+        let may_be_partial = full && scope.at.is_revised;
+        if result.more && !may_be_partial {
             return Err(budget::too_large());
         }
         Ok(StreamResult { streams, ..result })
@@ -137,7 +142,8 @@ impl Stream {
 
 impl Group {
     pub(super) fn describe(&self, scope: &Scope<'_>) -> Result<StreamResult, Failure> {
-        let ends = self.pending.first().into_iter().chain(self.pending.descending::<Id>(Unbounded).next());
+        let last = self.pending.descending::<Id>(Unbounded).next();
+        let ends = self.pending.first().into_iter().chain(last);
         Ok(StreamResult {
             pending: ends.map(|(id, pending)| pending.describe(*id)).collect(),
             consumers: self.describe_consumers(0, scope)?,
@@ -172,7 +178,8 @@ impl Group {
     }
 
     pub(super) fn list_pending(&self, list: &ListPending, scope: &Scope<'_>) -> StreamResult {
-        let (first, last) = (list.first.map_or(0, pack), list.last.map_or(Id::MAX, pack));
+        let first = list.first.map_or(0, pack);
+        let last = list.last.map_or(Id::MAX, pack);
         let mut result = StreamResult { now_ms: scope.time_ms, ..StreamResult::default() };
         for (id, pending) in self.pending_from(first, list.consumer.as_deref()) {
             if id > last || result.pending.len() == at_most(list.limit) {

@@ -1,7 +1,11 @@
 //! Event streams with the semantics of Redis Streams.
 //!
 //! An operation is first planned against the unchanged state, which is the only step that can fail. A
-//! [`Plan`] holds the result and the change, if there is one.
+//! [`Plan`] holds the result and the change, if there is one. [`Streams::query`] stops there, and
+//! [`Streams::apply`] makes the change.
+//!
+//! This module authorizes and dispatches operations. `entries` has the log of a stream, `group` its consumer groups,
+//! and `delivery` their reads and claims. All times are the Unix time of a command, which may go backwards.
 
 mod budget;
 mod cursor;
@@ -49,6 +53,14 @@ type Id = u128;
 type Name = Arc<[u8]>;
 
 /// All streams. Cloning takes constant time.
+///
+/// # Invariants
+/// - `by_serial` has every stream, and `expiries` exactly those whose `expires_ms` is not 0.
+/// - `bytes`, `delivery_bytes` and `contents` are the sums of the streams' sizes, delivery sizes and hashes.
+/// - In every stream, `1 <= serial <= signal <= last_signal`. [`Streams::next_signal`] issues each number once.
+///
+/// Streams change only through [`Streams::insert`], [`Streams::remove`] and [`Streams::edit`], which maintain the
+/// indexes and the sums.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(super) struct Streams {
     streams: Tree<Name, Arc<Stream>>,
@@ -64,21 +76,33 @@ pub(super) struct Streams {
     contents: Sum,
 }
 
+/// One stream.
+///
+/// # Invariants
+/// - Every entry's id is in `1..=last_id`, `max_deleted_id <= last_id`, and `entries.len() <= entries_added`.
+///   Appends raise `last_id` and `entries_added`. [`Stream::set_last_id`] may lower them, but only within these bounds.
+/// - The sizes and `contents` are sums over `entries` and `groups`. Entries change only through [`Stream::insert`]
+///   and [`Stream::account_for_removal`], and an existing group only through [`Stream::edit_group`].
 #[derive(Clone, Default, PartialEq, Debug)]
 struct Stream {
+    /// The stream's key in `by_serial`. It never changes.
     serial: u64,
+    /// Changes with each append, and when a group is moved or removed. Blocked readers watch it.
     signal: u64,
     entries: Tree<Id, Payload>,
     entry_bytes: u64,
+    /// The id that the next entry must exceed. Deleting entries does not lower it.
     last_id: Id,
+    /// The highest id that was deleted explicitly. Trims do not raise it.
     max_deleted_id: Id,
     entries_added: u64,
     groups: Tree<Name, Group>,
     /// The size of the groups without `delivery_bytes`.
     group_bytes: u64,
+    /// The size of the groups' consumers and pending entries.
     delivery_bytes: u64,
     keys: Keys,
-    /// The stream's own size limit, or 0.
+    /// The stream's own size limit, or 0. Only appends check it, so the stream can be larger.
     max_bytes: u64,
     /// The Unix time at which it is deleted, or 0.
     expires_ms: u64,
@@ -101,6 +125,7 @@ fn halves(id: Id) -> impl Iterator<Item = u64> {
     [(id >> 64) as u64, id as u64].into_iter()
 }
 
+/// The outcome of an operation. Its change cannot fail, and is valid only for the state that it was planned against.
 struct Plan {
     result: StreamResult,
     change: Option<Change>,
@@ -165,18 +190,23 @@ impl Streams {
         scope: &Scope<'_>,
     ) -> Result<StreamResult, Failure> {
         if let Some(Action::Batch(batch)) = &operation.action {
+            // A part that fails changes nothing, so only earlier parts need to be undone.
             let before = (batch.parts.len() > 1).then(|| self.clone());
             let parts: Result<_, _> = each_part(batch, |part| self.apply(part, scope)).collect();
-            if let (Err(_), Some(before)) = (&parts, before) {
+            if parts.is_err()
+                && let Some(before) = before
+            {
                 *self = before;
             }
             return Ok(StreamResult { parts: parts?, ..StreamResult::default() });
         }
-        let (name, Plan { result, change }) = (&*operation.stream, self.plan(operation, scope)?);
+        let name = &*operation.stream;
+        let Plan { result, change } = self.plan(operation, scope)?;
         match change {
             Some(Change::Edit(edit)) => {
                 if let Some(Action::RemoveGroup(group)) = &operation.action
-                    && let Some(group) = self.streams.get(name).and_then(|stream| stream.groups.get(&**group))
+                    && let Some(stream) = self.streams.get(name)
+                    && let Some(group) = stream.groups.get(&**group)
                 {
                     group.discard(&mut scope.garbage.borrow_mut());
                 }
@@ -200,12 +230,16 @@ impl Streams {
         Ok(result)
     }
 
+    /// Authorizes and validates an operation other than a batch, and works out its result and its change.
     fn plan(&self, operation: &StreamOperation, scope: &Scope<'_>) -> Result<Plan, Failure> {
         let name = &*operation.stream;
         let action = operation.action.as_ref().ok_or_else(|| Code::Invalid.with("the action is missing"))?;
         check_name("a stream's name", name)?;
         // A trim would delete the entries of others, and a high id would keep them from appending.
-        let only_adds = matches!(action, Action::Append(it) if it.trim.is_none() && it.ms.is_none() && it.sequence.is_none());
+        let only_adds = match action {
+            Action::Append(it) => it.trim.is_none() && it.ms.is_none() && it.sequence.is_none(),
+            _ => false,
+        };
         if only_adds {
             scope.authorize_producer(Kind::Append, Kind::Stream, name)?;
         } else {
@@ -213,8 +247,11 @@ impl Streams {
         }
         scope.begin_operation();
 
-        let (existing, empty) = (self.streams.get(name).map(|stream| &**stream), Stream::default());
-        let (found, or_empty) = (existing.is_some(), existing.unwrap_or(&empty));
+        let existing = self.streams.get(name).map(|stream| &**stream);
+        let found = existing.is_some();
+        // Some actions treat a missing stream as empty. Those that call `stream` fail instead.
+        let empty = Stream::default();
+        let or_empty = existing.unwrap_or(&empty);
         let stream = || {
             let name = name.escape_ascii();
             existing.ok_or_else(|| Code::NotFound.with(format!("the stream {name} does not exist")))
@@ -225,8 +262,7 @@ impl Streams {
             None if self.streams.len() < MAX_STREAMS => Ok(empty.bytes(name)),
             None => Err(Code::Limit.with(format!("a cluster can have {MAX_STREAMS} streams: delete one"))),
         };
-        let allowed = MIN_DELIVERY_BYTES.max(self.bytes - self.delivery_bytes);
-        let overdraft = allowed.saturating_sub(self.delivery_bytes);
+        let exempt_bytes = self.exempt_bytes();
         Ok(match action {
             Action::Append(it) if it.only_if_exists && !found => Plan::answer(StreamResult::default()),
             Action::Append(it) => or_empty.append(name, it, creation()?, scope)?,
@@ -253,11 +289,11 @@ impl Streams {
             Action::CreateGroup(it) => stream()?.create_group(it, 0, scope)?,
             Action::MoveGroup(it) => stream()?.move_group(it)?,
             Action::RemoveGroup(group) => or_empty.remove_group(group, found),
-            Action::CreateConsumer(it) => stream()?.create_consumer(it, overdraft, scope)?,
+            Action::CreateConsumer(it) => stream()?.create_consumer(it, exempt_bytes, scope)?,
             Action::RemoveConsumer(it) => stream()?.remove_consumer(it, scope)?,
-            Action::ReadGroup(it) => stream()?.read_group(it, overdraft, scope)?,
-            Action::Claim(it) => stream()?.claim(it, overdraft, scope)?,
-            Action::ClaimIdle(it) => stream()?.claim_idle(it, overdraft, scope)?,
+            Action::ReadGroup(it) => stream()?.read_group(it, exempt_bytes, scope)?,
+            Action::Claim(it) => stream()?.claim(it, exempt_bytes, scope)?,
+            Action::ClaimIdle(it) => stream()?.claim_idle(it, exempt_bytes, scope)?,
             Action::Acknowledge(it) => stream()?.acknowledge(it)?,
 
             Action::Describe(_) => Plan::answer(stream()?.describe(name, scope)?),
@@ -270,6 +306,13 @@ impl Streams {
         })
     }
 
+    /// Returns how many bytes of consumers and pending entries can be added even if the quota is used up.
+    fn exempt_bytes(&self) -> u64 {
+        let other_bytes = self.bytes - self.delivery_bytes;
+        MIN_DELIVERY_BYTES.max(other_bytes).saturating_sub(self.delivery_bytes)
+    }
+
+    /// Adds a stream that has no groups yet. Its name and serial number must not be in use.
     fn insert(&mut self, name: &[u8], stream: Stream) {
         let name = Name::from(name);
         self.bytes += stream.bytes(&name);
@@ -292,19 +335,19 @@ impl Streams {
         }
     }
 
-    /// Changes a stream, if it exists, and keeps the total sizes up to date.
+    /// Changes a stream, if it exists, and keeps the total sizes, the hash and `expiries` up to date.
     fn edit<T>(&mut self, name: &[u8], change: impl FnOnce(&mut Stream) -> T) -> Option<T> {
         let stream = Arc::make_mut(self.streams.get_mut(name)?);
         self.bytes -= stream.bytes(name);
         self.delivery_bytes -= stream.delivery_bytes;
-        let expired_ms = stream.expires_ms;
+        let old_expires_ms = stream.expires_ms;
         self.contents.subtract(stream.hash(name));
         let result = change(stream);
         self.contents.add(stream.hash(name));
         self.bytes += stream.bytes(name);
         self.delivery_bytes += stream.delivery_bytes;
         let expires_ms = stream.expires_ms;
-        self.move_expiry(name, expired_ms, expires_ms);
+        self.move_expiry(name, old_expires_ms, expires_ms);
         Some(result)
     }
 

@@ -1,4 +1,8 @@
 //! Converts streams to and from snapshot records.
+//!
+//! The last signal comes first. Each stream follows in name order: its header, entries, groups and idempotency keys.
+//! A group is followed by its consumers and then its pending entries. A record therefore belongs to the stream and
+//! group with the highest names so far. Restoring rebuilds the indexes, sizes and hashes by inserting each record.
 
 use std::{iter::once, ops::Bound::Unbounded};
 
@@ -86,7 +90,8 @@ impl Stream {
     fn restore(&mut self, record: Record) -> Option<()> {
         match record {
             Record::Entry(EntryRecord { id, stored }) => {
-                let (id, payload) = (pack(id?), Payload::restore::<StoredEntry>(&stored)?);
+                let id = pack(id?);
+                let payload = Payload::restore::<StoredEntry>(&stored)?;
                 let is_valid = (1..=self.last_id).contains(&id)
                     && self.last_entry().is_none_or(|(last, _)| *last < id)
                     && (self.entries.len() as u64) < self.entries_added
@@ -127,9 +132,11 @@ impl Group {
                 Some(())
             }
             Record::Pending(it) => {
-                let (id, consumer) = (pack(it.id?), self.consumers.get(&*it.consumer)?.name.clone());
+                let id = pack(it.id?);
+                let consumer = self.consumers.get(&*it.consumer)?.name.clone();
                 let pending = Pending { consumer, delivered_ms: it.delivered_ms, deliveries: it.deliveries };
-                (self.pending.rank(&id) == self.pending.len()).then(|| self.set_pending(id, Some(pending)))
+                let is_highest = self.pending.rank(&id) == self.pending.len();
+                is_highest.then(|| self.set_pending(id, Some(pending)))
             }
             _ => None,
         }
