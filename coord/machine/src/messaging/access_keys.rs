@@ -32,7 +32,11 @@ impl AccessKeys {
 
     /// Adds a key. Returns `None` if its id is taken or it has no secret.
     pub(super) fn insert(&mut self, mut key: AccessKey) -> Option<()> {
-        let secret = key.secret.as_mut().filter(|_| !key.id.is_empty() && self.0.get(&key.id).is_none())?;
+        if key.id.is_empty() || self.0.get(&key.id).is_some() {
+            return None;
+        }
+        let secret = key.secret.as_mut()?;
+        // A copy does not keep the log entry in memory.
         secret.bytes = Bytes::copy_from_slice(&secret.bytes);
         self.0.insert(key.id.clone(), key);
         Some(())
@@ -71,7 +75,8 @@ impl AccessKeys {
             return Ok(result);
         }
         let AccessKeyOperation { user, id, secret, .. } = operation.clone();
-        let (owned, ids) = (self.of(&user, scope.auth), vec![id.clone()]);
+        let owned = self.of(&user, scope.auth);
+        let ids = vec![id.clone()];
         if operation.action() == Action::Delete {
             if !owned.contains(&id) {
                 return Err(Code::NotFound.with(format!("the user {user:?} has no access key {id:?}")));
@@ -84,6 +89,7 @@ impl AccessKeys {
         }
         let key = AccessKey { id, user, revision: scope.auth.revision(), secret: secret.clone() };
         self.insert(key).ok_or_else(|| Code::Invalid.with("an access key needs a new id and a secret"))?;
+        // Drop the keys whose users were deleted or have a new password.
         for (id, key) in self.0.clone().iter() {
             if !scope.auth.still_knows(&key.user, key.revision) {
                 self.0.remove(id);

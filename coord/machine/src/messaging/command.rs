@@ -62,7 +62,8 @@ impl Machine {
         command: MessagingCommand,
         needs_reply: bool,
     ) -> Result<Option<ExecuteResponse>, KvError> {
-        let (author, request) = (command.author.unwrap_or_default(), command.request.unwrap_or_default());
+        let author = command.author.unwrap_or_default();
+        let request = command.request.unwrap_or_default();
         let keys = request.keys.clone().unwrap_or_default();
         self.authorize(&author, &keys)?;
         self.alarms.admit(&Command::Txn(keys.clone()))?;
@@ -124,7 +125,8 @@ pub(super) fn aborts(request: &ExecuteRequest, operation: &Operation, outcome: &
         Code::Limit | Code::Invalid => is_append,
         _ => false,
     };
-    !request.independent || request.refuse_whole && is_refusal
+    let is_transaction = !request.independent;
+    is_transaction || (request.refuse_whole && is_refusal)
 }
 
 /// Returns the response to a request whose last operation failed. The earlier results were undone.

@@ -88,8 +88,8 @@ impl Messaging {
 
     /// Returns the whole state as snapshot records, in a canonical order.
     pub(super) fn records(&self) -> impl Iterator<Item = Record> {
-        let (queues, streams) =
-            (self.queues.records().map(Part::Queue), self.streams.records().map(Part::Stream));
+        let queues = self.queues.records().map(Part::Queue);
+        let streams = self.streams.records().map(Part::Stream);
         let keys = self.access_keys.iter().cloned().map(Part::AccessKey);
         queues.chain(streams).chain(keys).map(|part| Record { record: Some(part) })
     }

@@ -9,6 +9,10 @@ use prost::Message;
 use crate::hash::Sum;
 
 /// An immutable protobuf message. Clones share it.
+///
+/// # Invariants
+/// The bytes are always the output of the encoder, so equal messages have equal sizes and hashes on all replicas.
+/// [`Payload::store`] encodes them, and [`Payload::restore`] rejects any other encoding.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Payload(Arc<[u8]>);
 

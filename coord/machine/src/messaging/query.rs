@@ -81,14 +81,13 @@ impl Machine {
     fn query(&self, request: &ExecuteRequest, scope: &Scope<'_>) -> Result<Option<ExecuteResponse>, KvError> {
         self.authorize(scope.author, request.keys.as_ref().unwrap_or(&TxnRequest::default()))?;
         let mut writes = request.keys.as_ref().is_some_and(|keys| !is_read_only(keys));
-        let keys = request
-            .keys
-            .as_ref()
-            .filter(|_| !writes)
-            .map(|keys| self.txn(keys, MAX_KEY_BYTES))
-            .transpose()?;
+        let keys = match &request.keys {
+            Some(keys) if !writes => Some(self.txn(keys, MAX_KEY_BYTES)?),
+            _ => None,
+        };
         let succeeded = keys.as_ref().is_none_or(|keys| keys.succeeded);
-        let (header, mut outcomes) = (Some(header(self.revision())), Vec::new());
+        let header = Some(header(self.revision()));
+        let mut outcomes = Vec::new();
         for operation in request.operations.iter().filter(|_| succeeded) {
             // After a write, operations only count towards the size of the response.
             if writes && !operation.may_return_much() {

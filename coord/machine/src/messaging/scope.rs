@@ -49,6 +49,10 @@ pub(crate) struct Moment {
 }
 
 /// The circumstances of one request. They are equal on all replicas.
+///
+/// # Invariants
+/// `response_bytes` only grows, and exceeds `max_bytes` only if the first item alone does. Only
+/// [`Scope::respond_with`] changes it.
 #[derive(Debug)]
 pub(crate) struct Scope<'a> {
     pub(super) auth: &'a Auth,
