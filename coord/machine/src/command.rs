@@ -320,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_put_is_known_by_how_it_begins() {
+    fn recognizes_a_put_by_its_encoded_prefix() {
         let commands = [
             Command::Put(PutRequest { key: "a".into(), ..PutRequest::default() }),
             Command::Put(PutRequest::default()),

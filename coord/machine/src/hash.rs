@@ -78,14 +78,14 @@ mod tests {
     use super::Hasher;
 
     #[test]
-    fn it_is_fnv_1a() {
+    fn matches_the_fnv_1a_test_vector() {
         let mut hasher = Hasher::new();
         hasher.raw(b"foobar");
         assert_eq!(hasher.finish(), 0x8594_4171_f739_67e8);
     }
 
     #[test]
-    fn a_number_is_its_eight_bytes() {
+    fn hashes_a_number_as_eight_little_endian_bytes() {
         for number in (0..64).flat_map(|bit| [1 << bit, i64::MAX >> bit, -1 << bit]) {
             let (mut short, mut long) = (Hasher::new(), Hasher::new());
             short.number(number);
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_count() {
+    fn field_boundaries_affect_the_hash() {
         let hash = |parts: &[&[u8]]| {
             let mut hasher = Hasher::new();
             parts.iter().for_each(|part| hasher.bytes(part));

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_keep_their_meaning() {
+    fn membership_errors_round_trip_through_kv_errors() {
         for (error, expected) in [
             (MembershipError::NotFound, KvError::MemberNotFound),
             (MembershipError::AlreadyClaimed, KvError::MemberExists),

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compaction_leaves_the_newest_changes_in_whole_revisions() {
+    fn compaction_keeps_the_newest_complete_revisions() {
         let mut recent = Recent::after(1);
         fill(&mut recent, 3 * KEPT);
         let newest = KEPT as i64 + 1;
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn it_knows_all_since_a_revision_or_says_that_it_does_not() {
+    fn since_returns_all_changes_or_none_if_some_were_dropped() {
         let mut recent = Recent::after(1);
         assert_eq!(revisions(&recent, 1), None);
         assert_eq!(revisions(&recent, 2), Some(vec![]));

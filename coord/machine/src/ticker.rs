@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_lost_between_own_ticks() {
+    fn consecutive_ticks_lose_no_time() {
         let mut ticker = Ticker::new();
         let (mut applied, mut clock) = (0, 123_456);
         assert_eq!(ticker.next(TERM, applied, clock), None);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_tick_is_sent_again_with_what_has_passed_since() {
+    fn resends_a_lost_tick_with_the_time_elapsed_since() {
         let mut ticker = counting();
         assert_eq!(next(&mut ticker, TERM, 100, 5499), None);
         assert_eq!(next(&mut ticker, TERM, 100, 5500), Some((100, 600)));
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_tick_that_it_did_not_send_last_it_counts_from_when_it_sees_it() {
+    fn restarts_counting_when_an_unexpected_tick_is_applied() {
         let mut ticker = counting();
         assert_eq!(next(&mut ticker, TERM, 100, 5500), Some((100, 600)));
         assert_eq!(next(&mut ticker, TERM, 100, 6000), Some((100, 1100)));
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn time_before_it_led_is_not_counted() {
+    fn does_not_count_time_from_an_earlier_term() {
         let mut ticker = counting();
         assert_eq!(next(&mut ticker, TERM, 100, 5500), Some((100, 600)));
         assert_eq!(next(&mut ticker, Term(2), 100, 6100), None);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_stood_still_counts_little_of_it() {
+    fn caps_the_time_counted_for_a_leader_stall() {
         let mut ticker = counting();
         assert_eq!(next(&mut ticker, TERM, 100, 65_000), Some((100, 1100)));
         assert_eq!(next(&mut ticker, TERM, 1100, 65_500), Some((1100, 1600)));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_interval_counts_in_full_when_it_is_cut_short() {
+    fn shortening_the_interval_keeps_the_time_already_elapsed() {
         let mut ticker = Ticker::new();
         assert_eq!(ticker.next_every(10_000, TERM, 100, 0), Err(10_000_000));
         assert_eq!(ticker.next_every(40, TERM, 100, 9_000_000), Ok(Tick { from: 100, to: 9100 }));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_set_back_is_followed() {
+    fn restarts_counting_when_the_local_clock_goes_backwards() {
         let mut ticker = counting();
         assert_eq!(next(&mut ticker, TERM, 100, 5500), Some((100, 600)));
         assert_eq!(next(&mut ticker, TERM, 100, 1000), None);
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_of_the_scale_are_no_trouble() {
+    fn extreme_clock_values_do_not_overflow() {
         let mut ticker = Ticker::new();
         assert_eq!(ticker.next(TERM, u64::MAX, 0), None);
         assert!(ticker.next(TERM, u64::MAX, u64::MAX).is_some_and(|tick| tick.to == u64::MAX));

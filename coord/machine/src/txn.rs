@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_waits_for_is_not_read_and_the_state_is_the_same() {
+    fn txn_without_a_reply_skips_reads_and_reaches_the_same_state() {
         let ops = || vec![read(), write(), read()];
         let (heard, answered, _) = done(true, ops());
         assert_eq!(answered, [true, true, true]);
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_gets_too_long_ends_but_everything_is_done() {
+    fn oversized_response_skips_later_reads_but_applies_writes() {
         let ops = |reads| (0..reads).map(|_| read()).chain([write()]).collect::<Vec<_>>();
         let (state, answered, too_long) = done(true, ops(300));
         assert!(too_long && answered[0] && !answered[299] && answered[300]);

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_a_list_and_a_clone_stays_as_it_was() {
+    fn behaves_like_a_vec_and_leaves_clones_unchanged() {
         let (mut history, mut model) = (History::from(Vec::new()), Vec::new());
         for item in 0..4 * BLOCK {
             let before = history.clone();
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_beside_a_clone_copies_no_more_than_a_block() {
+    fn changing_a_shared_history_copies_at_most_one_block() {
         let item = Arc::new(());
         let mut history = History::from(vec![item.clone(); 1_000]);
         for _ in 0..2 * BLOCK {
