@@ -23,7 +23,7 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-use support::{Cluster, within};
+use support::{Cluster, until, within};
 
 /// A span, as far as it was told.
 #[derive(Clone, Debug, Default)]
@@ -100,12 +100,7 @@ impl Spans {
 
 /// Ends when the spans of the leader have, too: they are closed by threads.
 async fn closed(spans: &Spans) {
-    within(async {
-        while spans.taken().iter().any(|(_, span)| !span.closed) {
-            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
-        }
-    })
-    .await;
+    until(|| spans.taken().iter().all(|(_, span)| span.closed).then_some(())).await;
 }
 
 /// One after the other: the subscriber is the whole process's, for spans are made on the nodes' threads, too.

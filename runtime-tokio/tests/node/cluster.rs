@@ -10,9 +10,9 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{GroupId, Index, Message, NodeId};
-use quorate_runtime_tokio::{BoxFuture, ForwardError, Inbound, ProposeError, ReadError, Transport};
+use quorate_runtime_tokio::{BoxFuture, Builder, ForwardError, Inbound, ProposeError, ReadError, Transport};
 
-use crate::support::{Cluster, ELECTION, GROUP, Place, Words, until, until_status, within};
+use crate::support::{Cluster, ELECTION, GROUP, Place, Words, spawn_propose, until, until_status, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_takes_proposals_and_reads_what_was_acknowledged() {
@@ -121,51 +121,86 @@ async fn without_a_quorum_nothing_happens_and_that_is_said() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proposals_wait_for_the_first_leader() {
     let cluster = Cluster::start(3).await;
-    let proposals = cluster.nodes.values().map(|node| {
-        let node = node.clone();
-        tokio::spawn(async move { node.propose("early").await })
-    });
+    let proposals: Vec<_> = cluster.nodes.values().map(|node| spawn_propose(node, "early")).collect();
     let mut places = Vec::new();
-    for proposal in proposals.collect::<Vec<_>>() {
+    for proposal in proposals {
         places.push(within(proposal).await.unwrap().unwrap().0);
     }
     places.sort_unstable();
     assert_eq!(places, [1, 2, 3]);
 }
 
-/// Delivers every request, and loses the answer.
-#[derive(Debug)]
-struct LosesAnswers(Arc<dyn Transport>);
+/// What happens to a forwarded request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Fault {
+    Nothing,
+    /// It is refused without being delivered.
+    Busy,
+    /// It is delivered, but the answer is lost.
+    LoseAnswer,
+    /// It is delivered twice, and both answers are lost.
+    Duplicate,
+}
 
-impl Transport for LosesAnswers {
+/// Applies `faults` to forwarded requests in rotation, and limits them to 1,000 bytes.
+#[derive(Debug)]
+pub(crate) struct Unreliable {
+    pub(crate) inner: Arc<dyn Transport>,
+    pub(crate) faults: &'static [Fault],
+    pub(crate) requests: Arc<AtomicUsize>,
+}
+
+impl Transport for Unreliable {
     fn start(&self, inbound: Arc<dyn Inbound>) {
-        self.0.start(inbound);
+        self.inner.start(inbound);
     }
 
     fn send(&self, group: GroupId, to: NodeId, message: Message) {
-        self.0.send(group, to, message);
+        self.inner.send(group, to, message);
     }
 
     fn forward(&self, group: GroupId, to: NodeId, request: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
-        let forward = self.0.forward(group, to, request);
+        let fault = self.faults[self.requests.fetch_add(1, Relaxed) % self.faults.len()];
+        let inner = self.inner.clone();
         Box::pin(async move {
-            let _answer = forward.await?;
+            match fault {
+                Fault::Nothing => return inner.forward(group, to, request).await,
+                Fault::Busy => return Err(ForwardError::Busy { to, why: "much to do".to_owned() }),
+                Fault::LoseAnswer => {}
+                Fault::Duplicate => drop(inner.forward(group, to, request.clone()).await?),
+            }
+            let _answer = inner.forward(group, to, request).await?;
             Err(ForwardError::Unknown { to, why: "the connection was lost".to_owned() })
         })
     }
 
-    fn shutdown(&self) -> BoxFuture<()> {
-        self.0.shutdown()
+    fn longest_request(&self) -> usize {
+        1000
     }
+
+    fn shutdown(&self) -> BoxFuture<()> {
+        self.inner.shutdown()
+    }
+}
+
+/// Starts three nodes with [`Unreliable`] transports. Also returns their count of forwarded requests.
+async fn start_unreliable(
+    faults: &'static [Fault],
+    change: impl Fn(Builder<Words>) -> Builder<Words>,
+) -> (Cluster, Arc<AtomicUsize>) {
+    let mut cluster = Cluster::of(3);
+    let requests: Arc<AtomicUsize> = Arc::default();
+    for id in cluster.ids() {
+        let transport =
+            Unreliable { inner: cluster.network.transport(id), faults, requests: requests.clone() };
+        cluster.start_over(id, Arc::new(transport), &change).await;
+    }
+    (cluster, requests)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_may_have_happened_is_never_tried_again() {
-    let mut cluster = Cluster::of(3);
-    for id in cluster.ids() {
-        let transport = Arc::new(LosesAnswers(cluster.network.transport(id)));
-        cluster.start_over(id, transport, |builder| builder).await;
-    }
+    let (cluster, _) = start_unreliable(&[Fault::LoseAnswer], |builder| builder).await;
     let leader = cluster.leader().await;
     for id in cluster.others(leader) {
         match within(cluster.node(id).propose(format!("once from {id}"))).await {
@@ -179,41 +214,9 @@ async fn what_may_have_happened_is_never_tried_again() {
     assert_eq!(words, cluster.others(leader).iter().map(|id| format!("once from {id}")).collect::<Vec<_>>());
 }
 
-/// Delivers no request, for there are too many; counts them. Nor would it take a long one.
-#[derive(Debug)]
-struct Busy(Arc<dyn Transport>, Arc<AtomicUsize>);
-
-impl Transport for Busy {
-    fn start(&self, inbound: Arc<dyn Inbound>) {
-        self.0.start(inbound);
-    }
-
-    fn send(&self, group: GroupId, to: NodeId, message: Message) {
-        self.0.send(group, to, message);
-    }
-
-    fn forward(&self, _: GroupId, to: NodeId, _: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
-        self.1.fetch_add(1, Relaxed);
-        Box::pin(async move { Err(ForwardError::Busy { to, why: "much to do".to_owned() }) })
-    }
-
-    fn longest_request(&self) -> usize {
-        1000
-    }
-
-    fn shutdown(&self) -> BoxFuture<()> {
-        self.0.shutdown()
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_busy_leader_is_overload_and_not_asked_again() {
-    let mut cluster = Cluster::of(3);
-    let asked: Arc<AtomicUsize> = Arc::default();
-    for id in cluster.ids() {
-        let transport = Arc::new(Busy(cluster.network.transport(id), asked.clone()));
-        cluster.start_over(id, transport, |builder| builder).await;
-    }
+    let (cluster, asked) = start_unreliable(&[Fault::Busy], |builder| builder).await;
     let leader = cluster.leader().await;
     for id in cluster.others(leader) {
         let before = asked.load(Relaxed);
@@ -242,10 +245,7 @@ async fn what_a_follower_has_handed_on_is_answered_before_it_stops() {
     }
     let node = cluster.node(stops);
     let last = node.progress().borrow().last;
-    let asked = tokio::spawn({
-        let node = node.clone();
-        async move { node.propose("a").await }
-    });
+    let asked = spawn_propose(node, "a");
     until(|| (node.progress().borrow().last > last).then_some(())).await;
     within(node.shutdown()).await;
     asked.await.unwrap().unwrap();
@@ -265,13 +265,8 @@ async fn what_is_too_big_is_refused_on_every_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_transport_never_brings_to_the_leader_is_too_big() {
-    let mut cluster = Cluster::of(3);
-    let asked: Arc<AtomicUsize> = Arc::default();
     let never = |config: &mut quorate_core::Config| config.election_timeout = Duration::from_secs(3_600);
-    for id in cluster.ids() {
-        let transport = Arc::new(Busy(cluster.network.transport(id), asked.clone()));
-        cluster.start_over(id, transport, |builder| builder.config(never)).await;
-    }
+    let (cluster, asked) = start_unreliable(&[Fault::Busy], |builder| builder.config(never)).await;
     let leader = cluster.first_leader().await;
     for id in cluster.others(leader) {
         let proposed = within(cluster.node(id).propose("x".repeat(2000))).await;

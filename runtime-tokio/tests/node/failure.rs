@@ -15,7 +15,7 @@ use quorate_runtime_tokio::{
 };
 use tokio::sync::oneshot;
 
-use crate::support::{Cluster, GROUP, Place, Words, alone, start_alone, within};
+use crate::support::{Cluster, GROUP, Place, Words, alone, spawn_propose, start_alone, within};
 
 pub(crate) fn storage(why: &str) -> Stopped {
     Stopped { why: StopReason::Storage(Arc::from(why)) }
@@ -39,12 +39,7 @@ async fn a_failed_store_stops_its_node_and_those_who_wait_hear_unknown() {
     assert_eq!(node.propose("kept").await, Ok(Place(1)));
     store.set_commit_time(Duration::from_millis(100));
     store.fail("no space left");
-    let waiting: Vec<_> = (0..5)
-        .map(|n| {
-            let node = node.clone();
-            tokio::spawn(async move { node.propose(format!("{n}")).await })
-        })
-        .collect();
+    let waiting: Vec<_> = (0..5).map(|n| spawn_propose(&node, format!("{n}"))).collect();
     for waiting in waiting {
         let outcome = within(waiting).await.unwrap();
         assert!(

@@ -1,13 +1,15 @@
 //! Point-in-time views of the state, and nodes that start from a snapshot.
 
-use bytes::Bytes;
 use quorate_core::{
-    ChangeOp, Entry, Index, LogId, Membership, MembershipChange, NodeId, Snapshot, SnapshotWriter as _,
+    ChangeOp, Index, LogId, Membership, MembershipChange, NodeId, Snapshot, SnapshotWriter as _,
     Snapshots as _, StateMachine, Store as _, Term,
 };
 use quorate_runtime_tokio::{FreezeError, MemoryStore, Node, ReadError, StartError};
 
-use crate::support::{Cluster, GROUP, Place, Words, alone, start_alone, within};
+use crate::{
+    record::Nothing,
+    support::{Cluster, GROUP, Place, Words, alone, start_alone, within},
+};
 
 /// Puts a snapshot into the store.
 pub(crate) fn publish(store: &MemoryStore, snapshot: &Snapshot, bytes: &[u8]) {
@@ -65,7 +67,7 @@ async fn on_any_node_it_holds_all_that_was_acknowledged_before_with_the_membersh
 
 #[tokio::test]
 async fn a_machine_that_takes_no_snapshots_says_so_and_a_stopped_node_too() {
-    let node = Node::builder(NodeId(1)).store(alone()).start(Never).await.unwrap();
+    let node = Node::builder(NodeId(1)).store(alone()).start(Nothing).await.unwrap();
     assert_eq!(node.freeze().await.map(|_| ()), Err(FreezeError::Unsupported));
     node.shutdown().await;
     let stopped = node.stopped().await;
@@ -136,22 +138,10 @@ async fn a_snapshot_that_the_machine_can_not_take_is_named_and_harms_nothing() {
         assert!(source.to_string().contains(why), "{source}");
         assert!(error.to_string().contains(&format!("snapshot at {}", at.last)), "{error}");
         // Nor by one that takes none.
-        let error = Node::builder(NodeId(1)).store(store).start(Never).await.unwrap_err();
+        let error = Node::builder(NodeId(1)).store(store).start(Nothing).await.unwrap_err();
         assert!(
             error.to_string().contains("this state machine takes no snapshots. Keep the data"),
             "{error}"
         );
-    }
-}
-
-/// Takes no snapshots.
-struct Never;
-
-impl StateMachine for Never {
-    type Command = Bytes;
-    type Reply = Bytes;
-
-    fn apply(&mut self, _: &Entry) -> Bytes {
-        Bytes::new()
     }
 }

@@ -7,7 +7,7 @@ use quorate_runtime_tokio::{
     GroupError, Host, MemoryNetwork, MemoryStore, Node, ProposeError, StartError, StopReason,
 };
 
-use crate::support::{ELECTION, LONG, Words, within};
+use crate::support::{ELECTION, LONG, Words, spawn_propose, until, within};
 
 pub(crate) const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
@@ -50,6 +50,19 @@ impl Hosts {
 async fn open(host: &Host, group: GroupId) -> Result<Node<Words>, StartError> {
     let builder = host.group(group).election_timeout(ELECTION).request_timeout(LONG / 2);
     within(builder.start(Words::default())).await
+}
+
+/// Starts a host that is the only member of groups 1 to `groups`, and commits a command in each.
+async fn lone_host(store: &MemoryStore, groups: u64) -> (Host, Vec<Node<Words>>) {
+    let host = Host::builder(NodeId(1)).start(store.clone()).unwrap();
+    let mut nodes = Vec::new();
+    for group in (1..=groups).map(GroupId) {
+        within(host.create(group, Membership::of_voters([NodeId(1)]))).await.unwrap();
+        let node = open(&host, group).await.unwrap();
+        within(node.propose("first")).await.unwrap();
+        nodes.push(node);
+    }
+    (host, nodes)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,24 +122,10 @@ async fn a_group_is_opened_once_and_removed_only_when_it_is_not_open() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_groups_share_a_commit() {
     let store = MemoryStore::default();
-    let host = Host::builder(NodeId(1)).start(store.clone()).unwrap();
-    let mut nodes = Vec::new();
-    for group in (1..=20).map(GroupId) {
-        within(host.create(group, Membership::of_voters([NodeId(1)]))).await.unwrap();
-        nodes.push(open(&host, group).await.unwrap());
-    }
-    for node in &nodes {
-        within(node.propose("leads")).await.unwrap();
-    }
+    let (host, nodes) = lone_host(&store, 20).await;
     store.set_commit_time(Duration::from_millis(50));
     let before = store.commits();
-    let proposals: Vec<_> = nodes
-        .iter()
-        .map(|node| {
-            let node = node.clone();
-            tokio::spawn(async move { node.propose("together").await })
-        })
-        .collect();
+    let proposals: Vec<_> = nodes.iter().map(|node| spawn_propose(node, "together")).collect();
     for proposal in proposals {
         within(proposal).await.unwrap().unwrap();
     }
@@ -138,15 +137,7 @@ async fn all_groups_share_a_commit() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_fails_stops_all_groups() {
     let store = MemoryStore::default();
-    let host = Host::builder(NodeId(1)).start(store.clone()).unwrap();
-    let mut nodes = Vec::new();
-    for group in [GroupId(1), GroupId(2)] {
-        within(host.create(group, Membership::of_voters([NodeId(1)]))).await.unwrap();
-        nodes.push(open(&host, group).await.unwrap());
-    }
-    for node in &nodes {
-        within(node.propose("kept")).await.unwrap();
-    }
+    let (host, nodes) = lone_host(&store, 2).await;
     store.fail("no space left");
     let unknown = within(nodes[0].propose("lost")).await;
     assert!(matches!(unknown, Err(ProposeError::Unknown { .. })), "{unknown:?}");
@@ -189,18 +180,12 @@ async fn a_dropped_node_makes_room_for_another() {
     for round in 0..10 {
         let node = open(&host, GroupId(1)).await.unwrap();
         within(node.propose(format!("{round}"))).await.unwrap();
-        let late = node.clone();
-        let proposal = tokio::spawn(async move { late.propose("late").await });
+        let proposal = spawn_propose(&node, "late");
         let stopped = node.leadership();
         drop(node);
         drop(within(proposal).await);
         drop(stopped);
-        within(async {
-            while !host.open_groups().is_empty() {
-                tokio::task::yield_now().await;
-            }
-        })
-        .await;
+        until(|| host.open_groups().is_empty().then_some(())).await;
     }
     let node = open(&host, GroupId(1)).await.unwrap();
     let words = within(node.read(Words::texts)).await.unwrap();

@@ -6,8 +6,8 @@ use quorate_core::{NodeId, StateMachine};
 use quorate_runtime_tokio::{MemoryNetwork, Node};
 
 use crate::{
-    quiescence::start,
-    support::{Cluster, ELECTION, WORK, Words, until, until_status, within},
+    quiescence::{replaced, start},
+    support::{Cluster, ELECTION, WORK, Words, spawn_propose, until_status, within},
 };
 
 /// Longer than the stall timeout, and shorter than the request timeout.
@@ -39,8 +39,7 @@ async fn a_leader_that_cannot_hand_over_steps_down() {
     within(cluster.node(leader).propose("before")).await.unwrap();
     // The followers answer heartbeats but persist nothing, so none catches up with the leader.
     cluster.ids().into_iter().for_each(|id| cluster.set_store_time(id, STUCK));
-    let node = cluster.node(leader).clone();
-    let _lost_or_not = tokio::spawn(async move { node.propose("stuck").await });
+    let _lost_or_not = spawn_propose(cluster.node(leader), "stuck");
     let stepped_down = cluster.node(leader).until(|now| now.leadership.leader != Some(leader));
     within(stepped_down).await.unwrap();
     cluster.ids().into_iter().for_each(|id| cluster.set_store_time(id, WORK));
@@ -80,10 +79,7 @@ async fn an_idle_group_sleeps_and_wakes_for_work() {
     let (_network, nodes) = sleepers().await;
     within(nodes[0].propose("work")).await.unwrap();
     all_asleep(&nodes).await;
-    let messages = |at: usize| {
-        let node = nodes[at].clone();
-        async move { node.status().await.unwrap().counts.messages }
-    };
+    let messages = async |at: usize| nodes[at].status().await.unwrap().counts.messages;
     let before = messages(0).await + messages(1).await + messages(2).await;
     tokio::time::sleep(3 * ELECTION).await;
     assert_eq!(messages(0).await + messages(1).await + messages(2).await, before, "nobody says anything");
@@ -106,10 +102,6 @@ async fn a_leader_that_is_gone_is_replaced_though_all_sleep() {
     let gone = nodes.iter().position(|node| node.id() == leader).unwrap();
     // Without handing over: its handle is dropped.
     drop(nodes.remove(gone));
-    until(|| {
-        let led = |node: &Node<Words>| node.leadership().borrow().leader.filter(|now| *now != leader);
-        nodes.iter().all(|node| led(node).is_some()).then_some(())
-    })
-    .await;
+    replaced(&nodes, leader).await;
     within(nodes[0].propose("on")).await.unwrap();
 }

@@ -7,6 +7,7 @@ use crate::support;
 use std::{collections::BTreeMap, num::NonZeroU64};
 
 use bytes::Bytes;
+use metrics::LocalRecorderGuard;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use quorate_core::{
     Body, Entry, GroupId, Index, LogId, Membership, Message, NodeId, Snapshot, StateMachine, Term,
@@ -20,15 +21,28 @@ use quorate_runtime_tokio::{
 use support::{Cluster, ELECTION, GROUP, LONG, Words, alone, until, until_status, within};
 
 /// All that was told so far, by name and labels. Counters and histograms add up; a gauge is as it was told last.
-#[derive(Default)]
 struct Seen {
+    snapshotter: Snapshotter,
+    _recorder: LocalRecorderGuard<'static>,
     numbers: BTreeMap<String, f64>,
     values: BTreeMap<String, Vec<f64>>,
 }
 
 impl Seen {
-    fn look(&mut self, snapshotter: &Snapshotter) {
-        for (key, _, _, value) in snapshotter.snapshot().into_vec() {
+    /// Records the metrics of this thread until it is dropped.
+    fn record() -> Self {
+        let recorder: &'static DebuggingRecorder = Box::leak(Box::new(DebuggingRecorder::new()));
+        let _recorder = metrics::set_default_local_recorder(recorder);
+        Self {
+            snapshotter: recorder.snapshotter(),
+            _recorder,
+            numbers: BTreeMap::new(),
+            values: BTreeMap::new(),
+        }
+    }
+
+    fn look(&mut self) {
+        for (key, _, _, value) in self.snapshotter.snapshot().into_vec() {
             let (_, key) = key.into_parts();
             let labels: Vec<_> =
                 key.labels().map(|label| format!("{}={}", label.key(), label.value())).collect();
@@ -63,9 +77,7 @@ impl Seen {
 
 #[tokio::test]
 async fn a_cluster_tells_what_it_does() {
-    let recorder = DebuggingRecorder::new();
-    let snapshotter = recorder.snapshotter();
-    let _recorder = metrics::set_default_local_recorder(&recorder);
+    let mut seen = Seen::record();
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let follower = cluster.others(leader)[0];
@@ -81,11 +93,10 @@ async fn a_cluster_tells_what_it_does() {
     let too_big = within(cluster.node(leader).propose(vec![0; 200 << 20])).await;
     assert!(matches!(too_big, Err(ProposeError::TooBig { .. })), "{too_big:?}");
     let (l, f) = (leader.0, follower.0);
-    let mut seen = Seen::default();
-    seen.look(&snapshotter);
+    seen.look();
     assert_eq!(seen.values(&format!("quorate_read_duration_seconds{{node={f}}}")).len(), 3);
     cluster.converged().await;
-    seen.look(&snapshotter);
+    seen.look();
     // What was proposed, once each, whoever was asked. The leader's first entry is nobody's proposal.
     assert_eq!(seen.number(&format!("quorate_proposals_total{{node={l}}}")), 25.0);
     assert_eq!(seen.sum("quorate_proposals_total"), 25.0);
@@ -125,22 +136,14 @@ async fn a_cluster_tells_what_it_does() {
     assert_eq!(seen.sum("quorate_messages_dropped_total"), 0.0);
 
     // The gauges are told once a second.
-    within(async {
-        loop {
-            seen.look(&snapshotter);
-            let followers_know = cluster.others(leader).iter().all(|peer| {
-                seen.numbers.get(&format!("quorate_peer_lag_entries{{node={l},peer={peer}}}")) == Some(&0.0)
-            });
-            let of = |name: &str| seen.numbers.get(&format!("{name}{{node={l}}}")).copied();
-            let applied = of("quorate_applied_index");
-            if followers_know
-                && applied.is_some_and(|index| index >= 26.0)
-                && applied == of("quorate_commit_index")
-            {
-                return;
-            }
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
+    until(|| {
+        seen.look();
+        let followers_know = cluster.others(leader).iter().all(|peer| {
+            seen.numbers.get(&format!("quorate_peer_lag_entries{{node={l},peer={peer}}}")) == Some(&0.0)
+        });
+        let of = |name: &str| seen.numbers.get(&format!("{name}{{node={l}}}")).copied();
+        let applied = of("quorate_applied_index").filter(|index| *index >= 26.0)?;
+        (followers_know && Some(applied) == of("quorate_commit_index")).then_some(())
     })
     .await;
     assert_eq!(seen.number(&format!("quorate_groups{{node={l},role=leader}}")), 1.0);
@@ -153,13 +156,13 @@ async fn a_cluster_tells_what_it_does() {
     let before = seen.number(&format!("quorate_leader_changes_total{{node={f}}}"));
     within(cluster.node(leader).transfer_leadership(Some(follower))).await.unwrap();
     until(|| (cluster.node(follower).leadership().borrow().leader == Some(follower)).then_some(())).await;
-    seen.look(&snapshotter);
+    seen.look();
     assert!(seen.number(&format!("quorate_elections_won_total{{node={f}}}")) >= 1.0);
     assert!(seen.number(&format!("quorate_leader_changes_total{{node={f}}}")) > before);
     cluster.shutdown().await;
 
     // Whatever was told is listed, as what it is.
-    seen.look(&snapshotter);
+    seen.look();
     for (series, is) in seen
         .numbers
         .keys()
@@ -183,9 +186,7 @@ async fn a_cluster_tells_what_it_does() {
 
 #[tokio::test]
 async fn a_follower_that_is_cut_off_is_seen_to_lag() {
-    let recorder = DebuggingRecorder::new();
-    let snapshotter = recorder.snapshotter();
-    let _recorder = metrics::set_default_local_recorder(&recorder);
+    let mut seen = Seen::record();
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let follower = cluster.others(leader)[0];
@@ -196,9 +197,8 @@ async fn a_follower_that_is_cut_off_is_seen_to_lag() {
         within(cluster.node(leader).propose(format!("word {n}"))).await.unwrap();
     }
     let lag = format!("quorate_peer_lag_entries{{node={leader},peer={follower}}}");
-    let mut seen = Seen::default();
     until(|| {
-        seen.look(&snapshotter);
+        seen.look();
         (seen.numbers.get(&lag) >= Some(&10.0)).then_some(())
     })
     .await;
@@ -208,9 +208,7 @@ async fn a_follower_that_is_cut_off_is_seen_to_lag() {
 
 #[tokio::test]
 async fn a_snapshot_is_told_of_by_whoever_takes_sends_receives_and_restores_it() {
-    let recorder = DebuggingRecorder::new();
-    let snapshotter = recorder.snapshotter();
-    let _recorder = metrics::set_default_local_recorder(&recorder);
+    let mut seen = Seen::record();
     let policy = SnapshotPolicy { keep_entries: 0, keep_bytes: 0, ..SnapshotPolicy::manual() };
     let mut cluster = Cluster::start_with(3, |builder| builder.snapshots(policy.clone())).await;
     let leader = cluster.leader().await;
@@ -223,11 +221,10 @@ async fn a_snapshot_is_told_of_by_whoever_takes_sends_receives_and_restores_it()
     until_status(cluster.node(leader), |status| status.raft.base.index >= last.index).await;
     cluster.network.heal();
     cluster.converged().await;
-    let mut seen = Seen::default();
     // The sender hears of it last.
     let sent = format!("quorate_snapshots_total{{node={leader},kind=sent}}");
     until(|| {
-        seen.look(&snapshotter);
+        seen.look();
         (seen.number(&sent) >= 1.0).then_some(())
     })
     .await;
@@ -258,9 +255,7 @@ async fn groups_are_told_apart_only_if_asked_for() {
         ),
         (MetricsLevel::Off, "", "quorate_"),
     ] {
-        let recorder = DebuggingRecorder::new();
-        let snapshotter = recorder.snapshotter();
-        let _recorder = metrics::set_default_local_recorder(&recorder);
+        let mut seen = Seen::record();
         let network = MemoryNetwork::new();
         let host = Host::builder(NodeId(1)).transport(network.transport(NodeId(1))).metrics(level);
         let host = host.start(MemoryStore::default()).unwrap();
@@ -276,8 +271,7 @@ async fn groups_are_told_apart_only_if_asked_for() {
         // For a group that was never here: which one that is, others choose, so there is no series for each.
         let stray = Message { term: Term(1), body: Body::TimeoutNow };
         network.transport(NodeId(2)).send(GroupId(9), NodeId(1), stray);
-        let mut seen = Seen::default();
-        seen.look(&snapshotter);
+        seen.look();
         if !series.is_empty() {
             assert_eq!(seen.number("quorate_messages_refused_total{node=1}"), 1.0, "{level:?}");
             let each = if level == MetricsLevel::PerHost { 2.0 } else { 1.0 };
@@ -295,9 +289,7 @@ async fn groups_are_told_apart_only_if_asked_for() {
 /// By the node itself and in the metrics alike.
 #[tokio::test]
 async fn what_is_refused_is_counted_whatever_it_is() {
-    let recorder = DebuggingRecorder::new();
-    let snapshotter = recorder.snapshotter();
-    let _recorder = metrics::set_default_local_recorder(&recorder);
+    let mut seen = Seen::record();
     let (network, id) = (MemoryNetwork::new(), NodeId(1));
     let builder = Node::builder(id).max_pending(1).transport(network.transport(id)).store(alone());
     let node = within(builder.start(Words::default())).await.unwrap();
@@ -313,8 +305,7 @@ async fn what_is_refused_is_counted_whatever_it_is() {
     network.transport(NodeId(2)).send(GROUP, id, message);
     let counts = within(node.status()).await.unwrap().counts;
     assert_eq!((counts.overloaded, counts.messages_refused), (2, 1));
-    let mut seen = Seen::default();
-    seen.look(&snapshotter);
+    seen.look();
     assert_eq!(seen.number("quorate_overloaded_total{node=1}"), 2.0);
     assert_eq!(seen.number("quorate_messages_refused_total{node=1}"), 1.0);
     within(node.shutdown()).await;
@@ -338,9 +329,7 @@ impl StateMachine for Odd {
 
 #[tokio::test]
 async fn replicas_that_differ_are_counted() {
-    let recorder = DebuggingRecorder::new();
-    let snapshotter = recorder.snapshotter();
-    let _recorder = metrics::set_default_local_recorder(&recorder);
+    let mut seen = Seen::record();
     let (network, ids) = (MemoryNetwork::new(), [1, 2].map(NodeId));
     let mut nodes = Vec::new();
     for id in ids {
@@ -358,8 +347,7 @@ async fn replicas_that_differ_are_counted() {
         })
         .await;
     }
-    let mut seen = Seen::default();
-    seen.look(&snapshotter);
+    seen.look();
     for id in ids {
         assert_eq!(seen.number(&format!("quorate_divergences_total{{node={id}}}")), 1.0);
     }

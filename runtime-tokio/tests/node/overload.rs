@@ -17,20 +17,16 @@ use tokio::{
 };
 
 use crate::support::{
-    Cluster, LONG, Place, Words, alone, start_alone, start_alone_with, until, until_status, virtual_host,
-    within,
+    Cluster, LONG, Place, Words, alone, spawn_propose, start_alone, start_alone_with, until, until_status,
+    virtual_host, within,
 };
 
 /// Proposes all at once, and says how many were done, and how many refused as overloaded.
 async fn storm(node: &Node<Words>, words: impl IntoIterator<Item = String>) -> (usize, usize) {
-    let mut proposers = JoinSet::new();
-    for word in words {
-        let node = node.clone();
-        proposers.spawn(async move { node.propose(word).await });
-    }
+    let proposers: Vec<_> = words.into_iter().map(|word| spawn_propose(node, word)).collect();
     let (mut done, mut refused) = (0, 0);
-    while let Some(outcome) = within(proposers.join_next()).await {
-        match outcome.unwrap() {
+    for proposer in proposers {
+        match within(proposer).await.unwrap() {
             Ok(_) => done += 1,
             Err(ProposeError::Overloaded { what }) => {
                 assert!(what.contains("would exceed the limit"), "{what}");
@@ -111,19 +107,15 @@ async fn one_after_the_other_finds_room_for_one() {
 async fn proposals_that_wait_for_the_state_machine_count() {
     let node = limited(&alone(), |node| node.max_pending(3)).await;
     let (go, reading) = hold(&node).await;
-    let mut proposers = JoinSet::new();
-    for n in 0..3 {
-        let node = node.clone();
-        proposers.spawn(async move { node.propose(format!("{n}")).await });
-    }
+    let proposers = ["a", "b", "c"].map(|word| spawn_propose(&node, word));
     // With the leader's first entry.
     within(node.until(|now| now.commit.0 == 4)).await.unwrap();
     let outcome = within(node.propose("one too many")).await;
     assert!(matches!(outcome, Err(ProposeError::Overloaded { .. })), "{outcome:?}");
     drop(go);
     assert_eq!(within(reading).await.unwrap(), Ok(true));
-    while let Some(outcome) = within(proposers.join_next()).await {
-        assert!(outcome.unwrap().is_ok());
+    for proposer in proposers {
+        assert!(within(proposer).await.unwrap().is_ok());
     }
     assert_eq!(within(node.propose("room again")).await, Ok(Place(4)));
 }

@@ -37,12 +37,13 @@ impl Test {
         self.node.get().unwrap().receive(GROUP, NodeId(1), Message { term: Term(1), body });
     }
 
-    fn answered(&self, round: u64) -> Option<()> {
-        let heard = self.heard.lock().unwrap();
-        heard
-            .iter()
-            .any(|message| message.body == Body::HeartbeatReply { round, asleep: false })
-            .then_some(())
+    /// Waits until the node has sent a message whose body satisfies `what`.
+    pub(crate) async fn until_heard(&self, what: impl Fn(&Body) -> bool) {
+        until(|| self.heard.lock().unwrap().iter().any(|message| what(&message.body)).then_some(())).await;
+    }
+
+    async fn until_answered(&self, round: u64) {
+        self.until_heard(|body| *body == Body::HeartbeatReply { round, asleep: false }).await;
     }
 }
 
@@ -77,13 +78,13 @@ async fn a_pause_deposes_no_leader_whose_messages_lie_waiting() {
     let test = Arc::new(Test::default());
     let node = test.lead(Node::builder(NodeId(2)).election_timeout(ELECTION)).await;
     test.heartbeat(1);
-    until(|| test.answered(1)).await;
+    test.until_answered(1).await;
     test.heard.lock().unwrap().clear();
 
     // All tasks of this runtime stand still, as in a paused process; other threads don't.
     test.heartbeat(2);
     thread::sleep(3 * ELECTION);
-    until(|| test.answered(2)).await;
+    test.until_answered(2).await;
 
     // This task plays the socket: it wakes up together with the driver's alarm.
     let socket = test.clone();
@@ -94,7 +95,7 @@ async fn a_pause_deposes_no_leader_whose_messages_lie_waiting() {
     tokio::task::yield_now().await;
     thread::sleep(3 * ELECTION);
     woken.await.unwrap();
-    until(|| test.answered(3)).await;
+    test.until_answered(3).await;
 
     let heard = test.heard.lock().unwrap().clone();
     assert!(heard.iter().all(|message| matches!(message.body, Body::HeartbeatReply { .. })), "{heard:?}");

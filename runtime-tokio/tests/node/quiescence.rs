@@ -21,7 +21,7 @@ use crate::{
     groups::{Hosts, IDS},
     health::all_asleep,
     pause::Test,
-    support::{ELECTION, LONG, Place, Words, until, virtual_host, within},
+    support::{ELECTION, LONG, Place, Words, spawn_propose, until, virtual_host, within},
 };
 
 // ---- a group that ends while its process lives: no transport notices ----
@@ -43,7 +43,7 @@ async fn open_all<S: StateMachine>(hosts: &Hosts, group: GroupId, machines: [S; 
 }
 
 /// The other two have found another leader, though nobody asks them for anything.
-async fn replaced<S: StateMachine>(nodes: &[Node<S>], gone: NodeId) {
+pub(crate) async fn replaced<S: StateMachine>(nodes: &[Node<S>], gone: NodeId) {
     let led = |node: &Node<S>| node.leadership().borrow().leader.is_some_and(|leader| leader != gone);
     until(|| nodes.iter().filter(|node| node.id() != gone).all(led).then_some(())).await;
 }
@@ -97,8 +97,7 @@ async fn a_leader_whose_machine_panics_is_replaced() {
     let (others, _) = open_all::<Words>(&hosts, GroupId(2), Default::default()).await;
     within(nodes[gone].propose("work")).await.unwrap();
     traps[gone].0.store(ARMED, SeqCst);
-    let (leader, proposal) = (nodes[gone].clone(), "trapped");
-    let _unknown = tokio::spawn(async move { leader.propose(proposal).await });
+    let _unknown = spawn_propose(&nodes[gone], "trapped");
     until(|| (traps[gone].0.load(SeqCst) == HELD).then_some(())).await;
     // It is committed, and handed to all machines: there is nothing left to do for the group but to sleep.
     all_asleep(&nodes).await;
@@ -119,8 +118,7 @@ async fn a_leader_whose_store_fails_is_replaced() {
     all_asleep(&others).await;
     // That is noticed by the next write, which the other group makes.
     hosts.stores[gone].fail("no space left");
-    let (other, word) = (others[(gone + 1) % 3].clone(), "of the other group");
-    let _either = tokio::spawn(async move { other.propose(word).await });
+    let _either = spawn_propose(&others[(gone + 1) % 3], "of the other group");
     replaced(&nodes, IDS[gone]).await;
     replaced(&others, IDS[gone]).await;
     assert!(matches!(within(nodes[gone].stopped()).await.why, StopReason::Storage(_)));
@@ -135,12 +133,8 @@ async fn follower(test: &Arc<Test>) -> Node<Words> {
     let node = test.lead(builder).await;
     let entries = Run::commands(Term(1), Index(1), &[b"work"]).into_iter().collect();
     test.say(Body::Append { prev: LogId::ZERO, commit: Index(0), entries });
-    heard(test, |body| matches!(body, Body::Appended { .. })).await;
+    test.until_heard(|body| matches!(body, Body::Appended { .. })).await;
     node
-}
-
-async fn heard(test: &Test, what: impl Fn(&Body) -> bool) {
-    until(|| test.heard.lock().unwrap().iter().any(|message| what(&message.body)).then_some(())).await;
 }
 
 const SLEEP: Body = Body::Heartbeat { commit: Index(1), round: 1, quiesce: true };
@@ -152,7 +146,7 @@ async fn an_old_word_of_sleep_is_not_taken_for_touch_with_a_leader_that_is_gone(
     let node = follower(&test).await;
     test.say(SLEEP);
     test.node.get().unwrap().unreachable(NodeId(1));
-    heard(&test, |body| matches!(body, Body::PreVote { .. })).await;
+    test.until_heard(|body| matches!(body, Body::PreVote { .. })).await;
     drop(node);
 }
 
@@ -162,10 +156,10 @@ async fn a_leader_that_was_lost_and_is_back_at_once_is_asked_whether_it_leads() 
     let test = Arc::new(Test::default());
     let node = follower(&test).await;
     test.say(SLEEP);
-    heard(&test, |body| matches!(body, Body::HeartbeatReply { asleep: true, .. })).await;
+    test.until_heard(|body| matches!(body, Body::HeartbeatReply { asleep: true, .. })).await;
     test.node.get().unwrap().unreachable(NodeId(1));
     test.node.get().unwrap().reachable(NodeId(1));
-    heard(&test, |body| matches!(body, Body::PreVote { .. })).await;
+    test.until_heard(|body| matches!(body, Body::PreVote { .. })).await;
     drop(node);
 }
 

@@ -20,7 +20,8 @@ use crate::support::alone;
 
 const SECRET: &[u8] = b"the secret of a client";
 
-struct Nothing;
+/// Keeps no state, and takes no snapshots.
+pub(crate) struct Nothing;
 
 impl StateMachine for Nothing {
     type Command = Bytes;

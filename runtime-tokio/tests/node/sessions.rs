@@ -1,68 +1,21 @@
 //! Client sessions over real clusters: what is sent again is applied once.
 
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::{GroupId, Membership, Message, NodeId};
+use quorate_core::{Membership, NodeId};
 use quorate_runtime_tokio::{
-    BoxFuture, ForwardError, Inbound, MemoryNetwork, MemoryStore, Node, Transport,
+    MemoryNetwork, MemoryStore, Node, Transport,
     sessions::{Client, Command, Limits, Reply, SessionError, Sessions},
 };
 
 use crate::{
+    cluster::{Fault, Unreliable},
     freeze::{frozen, publish},
     support::{ELECTION, LONG, Words, alone, virtual_host, within},
 };
 
 type Replica = Node<Sessions<Words>>;
-
-/// Delivers every request; of three, one has its answer lost, and one is delivered twice as well.
-#[derive(Debug)]
-struct Unreliable {
-    inner: Arc<dyn Transport>,
-    requests: AtomicU32,
-}
-
-impl Transport for Unreliable {
-    fn start(&self, inbound: Arc<dyn Inbound>) {
-        self.inner.start(inbound);
-    }
-
-    fn send(&self, group: GroupId, to: NodeId, message: Message) {
-        self.inner.send(group, to, message);
-    }
-
-    fn forward(&self, group: GroupId, to: NodeId, request: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
-        let lost = move || Err(ForwardError::Unknown { to, why: "the connection was lost".to_owned() });
-        let first = self.inner.forward(group, to, request.clone());
-        match self.requests.fetch_add(1, Relaxed) % 3 {
-            0 => first,
-            1 => Box::pin(async move {
-                let _answer = first.await?;
-                lost()
-            }),
-            _ => {
-                let again = self.inner.forward(group, to, request);
-                Box::pin(async move {
-                    let _answer = first.await?;
-                    let _answer = again.await?;
-                    lost()
-                })
-            }
-        }
-    }
-
-    fn shutdown(&self) -> BoxFuture<()> {
-        self.inner.shutdown()
-    }
-}
 
 async fn start(store: MemoryStore, id: NodeId, transport: Option<Arc<dyn Transport>>) -> Replica {
     let builder = Node::builder(id).virtual_host(virtual_host(id));
@@ -86,7 +39,8 @@ async fn every_command_is_applied_once_though_answers_are_lost() {
     let (network, ids) = (MemoryNetwork::new(), [1, 2, 3].map(NodeId));
     let mut nodes = Vec::new();
     for id in ids {
-        let transport = Unreliable { inner: network.transport(id), requests: AtomicU32::new(0) };
+        let faults = &[Fault::Nothing, Fault::LoseAnswer, Fault::Duplicate];
+        let transport = Unreliable { inner: network.transport(id), faults, requests: Arc::default() };
         let store = MemoryStore::new(Membership::of_voters(ids));
         nodes.push(start(store, id, Some(Arc::new(transport))).await);
     }

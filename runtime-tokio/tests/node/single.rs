@@ -11,7 +11,8 @@ use quorate_runtime_tokio::{
 use crate::{
     failure::assert_stopped,
     support::{
-        ELECTION, GROUP, LONG, Place, Words, alone, start_alone, start_alone_with, until, warnings, within,
+        ELECTION, GROUP, LONG, Place, Words, alone, spawn_propose, start_alone, start_alone_with, until,
+        warnings, within,
     },
 };
 
@@ -124,7 +125,7 @@ async fn a_shutdown_lets_what_is_under_way_end_and_takes_nothing_new() {
     let store = alone();
     store.set_commit_time(Duration::from_millis(50));
     let node = start_alone_with(&store, |builder| builder.shutdown_timeout(Duration::from_secs(30))).await;
-    let proposers: Vec<_> = (0..20).map(|n| tokio::spawn(propose(node.clone(), format!("{n}")))).collect();
+    let proposers: Vec<_> = (0..20).map(|n| spawn_propose(&node, format!("{n}"))).collect();
     let taken = || async { node.status().await.unwrap().counts.proposals };
     within(async { while taken().await < 20 {} }).await;
     within(node.shutdown()).await;
@@ -154,7 +155,7 @@ async fn a_shutdown_that_cannot_wait_longer_says_unknown() {
     let node = start_alone_with(&store, |builder| builder.shutdown_timeout(Duration::from_millis(20))).await;
     node.propose("before").await.unwrap();
     store.set_commit_time(Duration::from_millis(500));
-    let proposer = tokio::spawn(propose(node.clone(), "lost in time".to_owned()));
+    let proposer = spawn_propose(&node, "lost in time");
     within(async { while node.status().await.unwrap().counts.proposals < 2 {} }).await;
     within(node.shutdown()).await;
     match proposer.await.unwrap() {
@@ -173,7 +174,7 @@ async fn a_proposer_may_give_up() {
     node.propose("first").await.unwrap();
     store.set_commit_time(Duration::from_millis(30));
     for n in 0..5 {
-        let proposer = tokio::spawn(propose(node.clone(), format!("given up {n}")));
+        let proposer = spawn_propose(&node, format!("given up {n}"));
         within(async { while node.status().await.unwrap().counts.proposals < 2 + n {} }).await;
         proposer.abort();
     }
@@ -194,7 +195,7 @@ async fn a_panicking_read_is_its_callers_alone() {
 async fn what_is_too_big_is_refused_alone() {
     let limit = |config: &mut quorate_core::Config| config.max_uncommitted_bytes = 1000;
     let node = start_alone_with(&alone(), |builder| builder.config(limit)).await;
-    let big = propose(node.clone(), "x".repeat(2000));
+    let big = node.propose("x".repeat(2000));
     node.read(|_| ()).await.unwrap();
     let (small, big, other) = tokio::join!(node.propose("small"), big, node.propose("other"));
     assert_eq!((small, other), (Ok(Place(1)), Ok(Place(2))));
@@ -226,8 +227,4 @@ async fn groups_live_side_by_side_in_one_store() {
     assert_eq!(seven.group(), GroupId(7));
     assert_eq!(zero.read(Words::texts).await.unwrap(), ["zero"]);
     assert_eq!(seven.read(Words::texts).await.unwrap(), ["seven"]);
-}
-
-async fn propose(node: Node<Words>, word: String) -> Result<Place, ProposeError> {
-    node.propose(word).await
 }

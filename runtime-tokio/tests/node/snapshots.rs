@@ -23,7 +23,7 @@ use quorate_runtime_tokio::{
     SnapshotLimits, SnapshotPolicy, SnapshotSourcing, StartError, StopReason, Transport,
 };
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
+    io::{AsyncWrite, WriteHalf},
     sync::mpsc,
     task::yield_now,
     time::sleep,
@@ -32,8 +32,8 @@ use tokio::{
 use crate::{
     overload::hold,
     support::{
-        Cluster, ELECTION, GROUP, Place, Words, alone, start_alone, start_alone_with, until, until_status,
-        within,
+        Cluster, ELECTION, GROUP, Place, Words, alone, spawn_propose, start_alone, start_alone_with, until,
+        until_status, within,
     },
 };
 
@@ -184,11 +184,7 @@ async fn a_learner_joins_by_a_snapshot() {
     start(&mut cluster, new, &small_chunks()).await;
     let change = MembershipChange::new(vec![ChangeOp::Join(new)]);
     within(cluster.node(leader).change_membership(change)).await.unwrap();
-    until(|| {
-        let all = cluster.stores[&new].log(GROUP);
-        (!all.is_empty()).then_some(())
-    })
-    .await;
+    until(|| (entries(&cluster.stores[&new], GROUP) > 0).then_some(())).await;
     propose(cluster.node(leader), 300..310).await;
     assert_eq!(cluster.converged().await.len(), 310);
     let (applied, _) = applied(cluster.node(new)).await;
@@ -224,7 +220,10 @@ impl Transport for Brittle {
         let breaks = self.breaks.fetch_sub(1, SeqCst) > 0;
         let left = if breaks { self.after } else { usize::MAX };
         let opening = self.inner.open(group, to);
-        Box::pin(async move { Ok(Box::new(Short { inner: opening.await?, left }) as BoxStream) })
+        Box::pin(async move {
+            let (reader, inner) = tokio::io::split(opening.await?);
+            Ok(Box::new(tokio::io::join(reader, Short { inner, left })) as BoxStream)
+        })
     }
 
     fn shutdown(&self) -> BoxFuture<()> {
@@ -233,18 +232,8 @@ impl Transport for Brittle {
 }
 
 struct Short {
-    inner: BoxStream,
+    inner: WriteHalf<BoxStream>,
     left: usize,
-}
-
-impl AsyncRead for Short {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_read(cx, buf)
-    }
 }
 
 impl AsyncWrite for Short {
@@ -566,8 +555,7 @@ async fn the_log_is_cut_although_the_snapshot_comes_before_the_news_of_what_is_a
     let builder = Node::builder(NodeId(1)).store(alone()).snapshots(policy);
     let node = builder.start(Gated { reached, gate }).await.unwrap();
     let propose = async |word: &'static str, index: u64| {
-        let proposing = node.clone();
-        drop(tokio::spawn(async move { proposing.propose(word).await }));
+        drop(spawn_propose(&node, word));
         within(node.until(|now| now.commit.0 >= index)).await.unwrap();
     };
     within(node.until_applied(Index(1))).await.unwrap();

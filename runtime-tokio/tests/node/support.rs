@@ -12,9 +12,13 @@ use quorate_core::{
     Entry, Frozen, GroupId, Membership, NodeId, RoleKind, Sink, Source, StateError, StateMachine,
 };
 use quorate_runtime_tokio::{
-    Builder, Host, HostBuilder, MemoryNetwork, MemoryStore, Node, NodeStatus, Transport, WorkKind,
+    Builder, Host, HostBuilder, MemoryNetwork, MemoryStore, Node, NodeStatus, ProposeError, Transport,
+    WorkKind,
 };
-use tokio::time::{sleep, timeout};
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
 use tracing::{Dispatch, Level, subscriber::NoSubscriber};
 
 /// Long enough for anything that ends at all, on a busy machine too.
@@ -282,6 +286,19 @@ impl Cluster {
 
 /// Group 0.
 pub(crate) const GROUP: GroupId = GroupId(0);
+
+/// Proposes from a new task, which holds a handle of the node until it ends.
+pub(crate) fn spawn_propose<S>(
+    node: &Node<S>,
+    word: impl Into<Bytes>,
+) -> JoinHandle<Result<Place, ProposeError>>
+where
+    S: StateMachine<Command = Bytes, Reply = Place>,
+{
+    let node = node.clone();
+    let word: Bytes = word.into();
+    tokio::spawn(async move { node.propose(word).await })
+}
 
 /// Waits until there is an answer.
 pub(crate) async fn until<T>(mut answer: impl FnMut() -> Option<T>) -> T {

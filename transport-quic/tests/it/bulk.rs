@@ -219,16 +219,3 @@ async fn streams_end_with_their_connection_on_both_sides() {
     let result = within("it ends", b.transport.open(GROUP, a.id)).await.map(drop);
     assert!(matches!(result, Err(ForwardError::NotDelivered { .. })), "{result:?}");
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_to_nobody_is_not_delivered() {
-    let cluster = Cluster::of(2);
-    let a = cluster.start(1);
-    for to in [NodeId(2), NodeId(9)] {
-        let result = a.transport.open(GROUP, to).await.map(drop);
-        assert!(
-            matches!(result, Err(ForwardError::NotDelivered { to: said, .. }) if said == to),
-            "{result:?}"
-        );
-    }
-}

@@ -54,11 +54,14 @@ async fn what_never_left_was_not_delivered() {
     let cluster = Cluster::of(2);
     let a = cluster.start(1);
     for to in [NodeId(2), NodeId(9)] {
-        let result = a.transport.forward(GROUP, to, "x".into()).await;
-        assert!(
-            matches!(result, Err(ForwardError::NotDelivered { to: said, .. }) if said == to),
-            "{result:?}"
-        );
+        let request = a.transport.forward(GROUP, to, "x".into()).await.map(drop);
+        let stream = a.transport.open(GROUP, to).await.map(drop);
+        for result in [request, stream] {
+            assert!(
+                matches!(result, Err(ForwardError::NotDelivered { to: said, .. }) if said == to),
+                "{result:?}"
+            );
+        }
     }
     let b = cluster.start(2);
     met(&[&a, &b]).await;
@@ -202,12 +205,7 @@ async fn requests_beyond_the_memory_for_them_are_refused_and_not_looked_at() {
         assert_eq!(*b.inbox.requests.borrow(), 1);
         // Whoever asked goes away; what it held is free again.
         held.abort();
-        let mut answered = false;
-        within("there is room again", async {
-            while !answered {
-                answered = a.transport.forward(GROUP, b.id, request.clone()).await.is_ok();
-            }
-        })
-        .await;
+        let ask = || a.transport.forward(GROUP, b.id, request.clone());
+        within("there is room again", async { while ask().await.is_err() {} }).await;
     }
 }

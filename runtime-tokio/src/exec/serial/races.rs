@@ -217,7 +217,7 @@ impl Rig {
     }
 
     /// Threads that send what `behavior` says. Each returns how many were taken, which were the first.
-    fn send(&self, behavior: fn(usize, usize) -> Behavior) -> Vec<JoinHandle<usize>> {
+    fn send(&self, behavior: impl Fn(usize, usize) -> Behavior) -> Vec<JoinHandle<usize>> {
         let send = |sender| {
             let jobs: Vec<_> =
                 (0..EACH).map(|number| self.job(sender, number, behavior(sender, number))).collect();
@@ -266,6 +266,14 @@ fn numbers(end: usize) -> Vec<usize> {
     (0..end).collect()
 }
 
+/// Asserts that every job was accepted, and ran once and in its sender's order.
+fn assert_all_done(senders: Vec<JoinHandle<usize>>, events: &[Event]) {
+    for (by, sender) in senders.into_iter().enumerate() {
+        assert_eq!(sender.join().unwrap(), EACH);
+        assert_eq!(done(events, by), numbers(EACH));
+    }
+}
+
 const EXECUTORS: [fn() -> Rig; 2] = [Rig::own, Rig::borrowed];
 
 fn an_executor() -> Rig {
@@ -280,10 +288,7 @@ fn each_job_is_done_once_and_in_order_though_nobody_sends_any_more() {
         let senders = executor.send(|_, _| Behavior::Work);
         // While a sender exists, nothing else wakes the worker.
         let events: Vec<_> = iter::from_fn(|| executor.events.recv().ok()).take(SENDERS * EACH).collect();
-        for (by, sender) in senders.into_iter().enumerate() {
-            assert_eq!(sender.join().unwrap(), EACH);
-            assert_eq!(done(&events, by), numbers(EACH));
-        }
+        assert_all_done(senders, &events);
         assert_eq!(executor.sender.len(), 0);
         assert_eq!(executor.end(), []);
     });
@@ -296,10 +301,7 @@ fn the_worker_is_dropped_once_all_that_was_sent_is_done() {
         let senders = executor.send(|_, _| Behavior::Work);
         // Any of them may be the last to let go.
         let events = executor.end();
-        for (by, sender) in senders.into_iter().enumerate() {
-            assert_eq!(sender.join().unwrap(), EACH);
-            assert_eq!(done(&events, by), numbers(EACH));
-        }
+        assert_all_done(senders, &events);
     });
 }
 
@@ -319,9 +321,10 @@ fn the_worker_itself_may_let_go_of_the_last_sender() {
 }
 
 /// The second job of the second sender ends the executor.
-fn ends_early(behavior: fn(usize, usize) -> Behavior) {
+fn ends_early(end: fn() -> Behavior) {
     let executor = an_executor();
-    let senders = executor.send(behavior);
+    let senders =
+        executor.send(|sender, number| if (sender, number) == (1, 1) { end() } else { Behavior::Work });
     let late = executor.sender.clone();
     let job = executor.job(9, 9, Behavior::Work);
     let jobs = executor.jobs.clone();
@@ -345,20 +348,12 @@ fn ends_early(behavior: fn(usize, usize) -> Behavior) {
 
 #[test]
 fn nothing_is_done_or_taken_or_kept_once_the_worker_has_broken_off() {
-    check(|| {
-        ends_early(
-            |sender, number| if (sender, number) == (1, 1) { Behavior::Break } else { Behavior::Work },
-        );
-    });
+    check(|| ends_early(|| Behavior::Break));
 }
 
 #[test]
 fn nothing_is_done_or_taken_or_kept_once_the_worker_has_panicked() {
-    check(|| {
-        ends_early(
-            |sender, number| if (sender, number) == (1, 1) { Behavior::Panic } else { Behavior::Work },
-        );
-    });
+    check(|| ends_early(|| Behavior::Panic));
 }
 
 #[test]
@@ -376,10 +371,7 @@ fn rests_once_each_time_that_nothing_comes_for_a_while() {
         }
         assert_ne!(events[0], Event::Idle, "nothing was done yet");
         assert!(events.windows(2).all(|two| two != [Event::Idle; 2]), "{events:?}");
-        for (by, sender) in senders.into_iter().enumerate() {
-            assert_eq!(sender.join().unwrap(), EACH);
-            assert_eq!(done(&events, by), numbers(EACH));
-        }
+        assert_all_done(senders, &events);
         assert_eq!(executor.end(), []);
     });
 }

@@ -1,18 +1,12 @@
 //! Snapshots that another node sends on the leader's behalf.
 
-use std::{
-    sync::{Arc, atomic::Ordering::SeqCst},
-    time::Duration,
-};
+use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
-use quorate_core::{GroupId, Index, LogId, NodeId, Snapshot, SnapshotInfo, Store as _};
+use quorate_core::{Index, NodeId};
 
-use super::support::*;
+use super::{support::*, transfers::odd};
 use crate::{
-    snapshot::{
-        erased::{AnyReader, AnySnapshots, AnyWriter, StoreError},
-        progress::SnapshotActivity,
-    },
+    snapshot::progress::SnapshotActivity,
     types::config::{SnapshotLimits, SnapshotSourcing},
 };
 
@@ -114,37 +108,10 @@ async fn others_are_asked_only_when_the_leader_sends_as_many_as_it_may() {
     assert_eq!(world.bytes(2, GROUP, own.info.snapshot.last), b"the leader's");
 }
 
-/// Snapshots that are there, and can't be read.
-struct Unreadable(Arc<dyn AnySnapshots>);
-
-impl AnySnapshots for Unreadable {
-    fn list(&self, group: GroupId) -> Result<Vec<SnapshotInfo>, StoreError> {
-        self.0.list(group)
-    }
-
-    fn take(&self, group: GroupId, snapshot: &Snapshot) -> Result<Box<dyn AnyWriter>, StoreError> {
-        self.0.take(group, snapshot)
-    }
-
-    fn receive(&self, group: GroupId, info: &SnapshotInfo) -> Result<Box<dyn AnyWriter>, StoreError> {
-        self.0.receive(group, info)
-    }
-
-    fn open(&self, _: GroupId, _: LogId) -> Result<Option<Box<dyn AnyReader>>, StoreError> {
-        Err("a bad sector".into())
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn another_sends_its_own_if_the_leaders_can_not_be_read() {
-    let bad = |limits: &SnapshotLimits| {
-        World::with(limits, |id, store| match id {
-            NodeId(1) => Arc::new(Unreadable(Arc::new(store.snapshots()))),
-            _ => Arc::new(store.snapshots()),
-        })
-    };
     for (source, helps) in [(SnapshotSourcing::WhenBusy, true), (SnapshotSourcing::Never, false)] {
-        let world = bad(&SnapshotLimits { source, ..limits() });
+        let world = odd(&SnapshotLimits { source, ..limits() }, 1, Duration::ZERO, Some("a bad sector"));
         let own = world.publish(1, GROUP, 100, b"the leader's");
         world.publish(3, GROUP, 100, b"the other's");
         applied(&world, 3, 100);
@@ -161,15 +128,12 @@ async fn another_sends_its_own_if_the_leaders_can_not_be_read() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_is_deposed_meanwhile_ends_what_it_has_asked_for() {
-    let rate = std::num::NonZeroU64::new(8 << 10);
-    let world = World::new(&SnapshotLimits { receive_rate: rate, ..always() });
+    let world = World::new(&SnapshotLimits { source: SnapshotSourcing::Always, ..throttled() });
     let own = world.publish(1, GROUP, 100, b"the leader's");
     world.publish(3, GROUP, 100, &state(SIZE, 1));
     applied(&world, 3, 100);
     let outgoing = tokio::spawn(world.outgoing(2, GROUP, &own, &[3]).run());
-    while world.counts(2).received_bytes == 0 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    world.until_received(1).await;
     let activity = world.schedulers[&NodeId(1)].tracker.progress().remove(0).activity;
     assert_eq!(activity, SnapshotActivity::Relaying { to: NodeId(2), source: NodeId(3) });
     outgoing.abort();

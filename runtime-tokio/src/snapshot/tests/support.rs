@@ -59,6 +59,11 @@ pub(super) fn limits() -> SnapshotLimits {
     }
 }
 
+/// Like [`limits`], with a rate at which a snapshot of [`SIZE`] takes about 5 s to receive.
+pub(super) fn throttled() -> SnapshotLimits {
+    SnapshotLimits { receive_rate: std::num::NonZeroU64::new(8 << 10), ..limits() }
+}
+
 /// Nodes 1 to 4, each with two groups.
 pub(super) struct World {
     pub(super) stores: BTreeMap<NodeId, MemoryStore>,
@@ -240,6 +245,13 @@ impl World {
         writer.write(bytes).unwrap();
         let info = writer.publish().unwrap();
         SnapshotHeader { term: TERM, info }
+    }
+
+    /// Waits until node 2 has staged at least `bytes`.
+    pub(super) async fn until_received(&self, bytes: u64) {
+        while self.counts(2).received_bytes < bytes {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
     }
 
     /// Nothing is going on any more, anywhere.

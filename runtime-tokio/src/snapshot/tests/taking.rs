@@ -99,15 +99,10 @@ async fn a_machine_that_passes_over_errors_publishes_nothing() {
     let cancel = Cancel::default();
     cancel.cancel();
     let snapshots = store.snapshots();
-    let found = take(
-        &scheduler,
-        &snapshots,
-        &Meter::off(),
-        GROUP,
-        &snapshot(10),
-        &Careless(state(10_000, 2)),
-        &cancel,
-    );
+    let go = |frozen: &dyn Frozen, cancel: &Cancel| {
+        take(&scheduler, &snapshots, &Meter::off(), GROUP, &snapshot(10), frozen, cancel)
+    };
+    let found = go(&Careless(state(10_000, 2)), &cancel);
     assert!(matches!(found, Err(TakeError::Cancelled)), "{found:?}");
 
     // The store fails in the middle.
@@ -118,8 +113,7 @@ async fn a_machine_that_passes_over_errors_publishes_nothing() {
         Ok(())
     });
     // A store in memory fails only when it publishes.
-    let found =
-        take(&scheduler, &snapshots, &Meter::off(), GROUP, &snapshot(10), &failing, &Cancel::default());
+    let found = go(&failing, &Cancel::default());
     assert!(
         matches!(&found, Err(TakeError::Store(error)) if error.to_string() == "the disk is full"),
         "{found:?}"

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_core::{LogId, NodeId, SnapshotInfo, StateError, Store as _, Term};
+use quorate_core::{GroupId, LogId, NodeId, Snapshot, SnapshotInfo, StateError, Store as _, Term};
 use tokio::time::timeout;
 
 use super::support::*;
@@ -181,8 +181,7 @@ async fn a_slow_receiver_never_has_more_than_a_few_chunks_in_memory() {
 
 #[tokio::test(start_paused = true)]
 async fn a_later_leader_takes_the_place_of_an_earlier_one_and_not_the_other_way_round() {
-    let rate = std::num::NonZeroU64::new(8 << 10);
-    let world = World::new(&SnapshotLimits { receive_rate: rate, ..limits() });
+    let world = World::new(&throttled());
     let bytes = state(SIZE, 8);
     let old = world.publish(1, GROUP, 100, &bytes);
     let slow = tokio::spawn({
@@ -190,9 +189,7 @@ async fn a_later_leader_takes_the_place_of_an_earlier_one_and_not_the_other_way_
         let old = old.clone();
         async move { attempt(&world, 2, &old).await }
     });
-    while world.counts(2).received_bytes == 0 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    world.until_received(1).await;
     // Of an earlier term: refused, and the one under way goes on.
     let earlier = SnapshotHeader { term: Term(4), ..old.clone() };
     let error = attempt(&world, 2, &earlier).await.unwrap_err();
@@ -213,14 +210,11 @@ async fn a_later_leader_takes_the_place_of_an_earlier_one_and_not_the_other_way_
 
 #[tokio::test(start_paused = true)]
 async fn one_that_is_cancelled_leaves_what_was_staged_to_the_next() {
-    let rate = std::num::NonZeroU64::new(8 << 10);
-    let world = World::new(&SnapshotLimits { receive_rate: rate, ..limits() });
+    let world = World::new(&throttled());
     let bytes = state(SIZE, 9);
     let header = world.publish(1, GROUP, 100, &bytes);
     let outgoing = tokio::spawn(world.outgoing(2, GROUP, &header, &[]).run());
-    while world.counts(2).received_bytes < SIZE as u64 / 2 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    world.until_received(SIZE as u64 / 2).await;
     outgoing.abort();
     world.idle().await;
     assert_eq!((world.has(2, GROUP), world.delivered(2, GROUP)), (vec![], vec![]));
@@ -268,13 +262,10 @@ async fn what_is_there_already_is_only_told_of() {
 
 #[tokio::test(start_paused = true)]
 async fn what_the_log_has_brought_meanwhile_is_not_waited_for() {
-    let rate = std::num::NonZeroU64::new(8 << 10);
-    let world = World::new(&SnapshotLimits { receive_rate: rate, ..limits() });
+    let world = World::new(&throttled());
     let header = world.publish(1, GROUP, 100, &state(SIZE, 11));
     let outgoing = tokio::spawn(world.outgoing(2, GROUP, &header, &[]).run());
-    while world.counts(2).received_bytes == 0 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    world.until_received(1).await;
     world.recorders[&(NodeId(2), GROUP)].applied.store(100, std::sync::atomic::Ordering::SeqCst);
     outgoing.await.unwrap().unwrap();
     assert_eq!(
@@ -286,17 +277,13 @@ async fn what_the_log_has_brought_meanwhile_is_not_waited_for() {
 
 #[tokio::test(start_paused = true)]
 async fn receives_take_turns_and_whoever_waits_too_long_is_told_so() {
-    let rate = std::num::NonZeroU64::new(8 << 10);
-    let limits =
-        SnapshotLimits { receive_rate: rate, receives: 1, stall_timeout: Duration::from_secs(1), ..limits() };
+    let limits = SnapshotLimits { receives: 1, stall_timeout: Duration::from_secs(1), ..throttled() };
     let world = World::new(&limits);
     let bytes = state(SIZE, 12);
     let first = world.publish(1, GROUP, 100, &bytes);
     let second = world.publish(1, OTHER, 100, &bytes);
     let one = tokio::spawn(world.outgoing(2, GROUP, &first, &[]).run());
-    while world.counts(2).received_bytes == 0 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    world.until_received(1).await;
     // It takes 5 seconds; the other waits through several stall timeouts, for it hears that the receiver lives.
     let two = tokio::spawn(world.outgoing(2, OTHER, &second, &[]).run());
     one.await.unwrap().unwrap();
@@ -313,43 +300,35 @@ async fn receives_take_turns_and_whoever_waits_too_long_is_told_so() {
     attempt(&world, 2, &header).await.unwrap();
 }
 
-/// A store that dawdles when it publishes, or can't receive at all.
+/// A store that is slow to publish, and whose reads and receives may fail.
 struct Odd {
     inner: Arc<dyn AnySnapshots>,
     publish: Duration,
-    receive: Option<&'static str>,
+    /// The error of every attempt to receive or to open a snapshot.
+    error: Option<&'static str>,
 }
 
 impl AnySnapshots for Odd {
-    fn list(&self, group: quorate_core::GroupId) -> Result<Vec<SnapshotInfo>, StoreError> {
+    fn list(&self, group: GroupId) -> Result<Vec<SnapshotInfo>, StoreError> {
         self.inner.list(group)
     }
 
-    fn take(
-        &self,
-        group: quorate_core::GroupId,
-        snapshot: &quorate_core::Snapshot,
-    ) -> Result<Box<dyn AnyWriter>, StoreError> {
+    fn take(&self, group: GroupId, snapshot: &Snapshot) -> Result<Box<dyn AnyWriter>, StoreError> {
         self.inner.take(group, snapshot)
     }
 
-    fn receive(
-        &self,
-        group: quorate_core::GroupId,
-        info: &SnapshotInfo,
-    ) -> Result<Box<dyn AnyWriter>, StoreError> {
-        match self.receive {
+    fn receive(&self, group: GroupId, info: &SnapshotInfo) -> Result<Box<dyn AnyWriter>, StoreError> {
+        match self.error {
             Some(why) => Err(StateError::from(why)),
             None => Ok(Box::new(OddWriter(self.inner.receive(group, info)?, self.publish))),
         }
     }
 
-    fn open(
-        &self,
-        group: quorate_core::GroupId,
-        last: LogId,
-    ) -> Result<Option<Box<dyn AnyReader>>, StoreError> {
-        self.inner.open(group, last)
+    fn open(&self, group: GroupId, last: LogId) -> Result<Option<Box<dyn AnyReader>>, StoreError> {
+        match self.error {
+            Some(why) => Err(StateError::from(why)),
+            None => self.inner.open(group, last),
+        }
     }
 }
 
@@ -374,14 +353,26 @@ impl AnyWriter for OddWriter {
     }
 }
 
-fn odd(limits: &SnapshotLimits, publish: Duration, receive: Option<&'static str>) -> Arc<World> {
-    World::with(limits, |_, store| Arc::new(Odd { inner: Arc::new(store.snapshots()), publish, receive }))
+/// Returns a world in which node `id` has an [`Odd`] store.
+pub(super) fn odd(
+    limits: &SnapshotLimits,
+    id: u64,
+    publish: Duration,
+    error: Option<&'static str>,
+) -> Arc<World> {
+    World::with(limits, |node, store| {
+        let inner: Arc<dyn AnySnapshots> = Arc::new(store.snapshots());
+        if node == NodeId(id) {
+            return Arc::new(Odd { inner, publish, error });
+        }
+        inner
+    })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_publication_that_takes_its_time_is_waited_for() {
     let limits = SnapshotLimits { stall_timeout: Duration::from_secs(1), ..limits() };
-    let world = odd(&limits, Duration::from_millis(2_500), None);
+    let world = odd(&limits, 2, Duration::from_millis(2_500), None);
     let bytes = state(SIZE, 13);
     let header = world.publish(1, GROUP, 100, &bytes);
     timeout(Duration::from_secs(60), attempt(&world, 2, &header)).await.unwrap().unwrap();
@@ -390,7 +381,7 @@ async fn a_publication_that_takes_its_time_is_waited_for() {
 
 #[tokio::test(start_paused = true)]
 async fn a_store_that_says_no_is_not_asked_at_once_again() {
-    let world = odd(&limits(), Duration::ZERO, Some("the disk is full"));
+    let world = odd(&limits(), 2, Duration::ZERO, Some("the disk is full"));
     let header = world.publish(1, GROUP, 100, b"state");
     let started = tokio::time::Instant::now();
     let error = world.outgoing(2, GROUP, &header, &[]).run().await.unwrap_err();
