@@ -103,7 +103,7 @@ async fn closed(spans: &Spans) {
     until(|| spans.taken().iter().all(|(_, span)| span.closed).then_some(())).await;
 }
 
-/// One after the other: the subscriber is the whole process's, for spans are made on the nodes' threads, too.
+/// One test covers all cases, because spans are created on the nodes' threads and so need a global subscriber.
 #[tokio::test]
 async fn a_proposal_is_one_trace_on_all_nodes() {
     let spans = Spans::default();

@@ -207,7 +207,7 @@ mod tests {
 
     /// Too few of the voters that node 2 knows may be left to reject its connections.
     #[test]
-    fn a_list_with_a_later_member_and_without_this_node_stops_it() {
+    fn stops_if_a_newer_member_list_omits_this_node() {
         let own = Address::parse("b:1").unwrap();
         let reason = |members: &[(u64, &str)]| {
             let record = |(id, url): &(u64, &str)| Record {

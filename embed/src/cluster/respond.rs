@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_without_a_store_hears_of_a_leader_only_with_a_current_member_list() {
+    async fn probe_reports_a_leader_only_after_a_removal_check() {
         let dir = tempfile::tempdir().unwrap();
         let environment = system::environment(dir.path().into(), false, None, None, None).await.unwrap();
         let presence = Presence::load(Settings::for_test("a:1", "a:1,b:1"), environment).await.unwrap();

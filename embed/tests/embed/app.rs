@@ -265,7 +265,7 @@ async fn start<A: App>(store: &MemoryStore, app: A) -> Node<Sessions<Machine<A>>
 }
 
 #[tokio::test]
-async fn a_node_stops_at_an_undecodable_command_and_continues_once_upgraded() {
+async fn undecodable_command_stops_the_node_until_it_is_upgraded() {
     let store = MemoryStore::new(Membership::of_voters([NodeId(1)]));
     let node = start(&store, Cell(Old::Close)).await;
     let session = Client::<Machine<Cell<Old>>>::new(node.clone()).register().await.unwrap();

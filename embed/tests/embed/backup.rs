@@ -54,7 +54,7 @@ async fn a_backup_is_private_and_replaces_no_file() {
 }
 
 #[tokio::test]
-async fn all_nodes_restore_one_cluster_and_restart_with_the_same_setting() {
+async fn restore_on_all_nodes_forms_one_cluster_and_survives_restarts() {
     let site = Site::new(3);
     let file = backup_of(site.root.path(), 7).await;
     let start_all = || site.start_each(|builder| builder.restore(&file), |_| Diary::default());
@@ -102,7 +102,7 @@ async fn a_restore_that_would_lose_data_or_cannot_work_changes_nothing() {
 }
 
 #[tokio::test]
-async fn scheduled_backups_are_rotated_and_a_failure_is_in_the_status() {
+async fn scheduled_backups_rotate_and_report_failures() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("backups");
     let builder = |interval, keep| quorate::builder(root.path().join("data")).backups(&dir, interval, keep);
@@ -181,7 +181,7 @@ async fn a_restore_waits_for_a_peer_that_may_have_newer_data() {
 }
 
 #[tokio::test]
-async fn restored_nodes_that_have_only_fired_timers_still_join_each_other() {
+async fn fired_timers_do_not_keep_restored_nodes_apart() {
     let root = tempfile::tempdir().unwrap();
     let file = backup_of(root.path(), 1).await;
     tokio::time::pause();

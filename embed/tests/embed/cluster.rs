@@ -60,7 +60,7 @@ async fn membership_calls_work_on_a_follower_and_a_removed_node_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_outdated_or_damaged_data_replaces_itself_and_keeps_the_files() {
+async fn outdated_or_damaged_node_replaces_itself_and_keeps_its_files() {
     let site = Site::new(3);
     let mut nodes = site.start_all().await;
     let (dir, copy) = (site.dir(2), site.root.path().join("copy"));

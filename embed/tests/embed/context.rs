@@ -51,7 +51,7 @@ async fn all_replicas_get_the_same_time_and_random_numbers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_timer_fires_once_and_on_time_across_a_failover_a_snapshot_and_a_restart() {
+async fn timer_fires_once_on_time_across_failovers_and_restarts() {
     let mut cluster = Cluster::start(Diary::default).await.unwrap();
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
@@ -98,7 +98,7 @@ async fn time_without_a_quorum_counts_if_the_leader_kept_running() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_costs_one_entry_in_ten_seconds_and_none_without_timers() {
+async fn clock_ticks_every_ten_seconds_only_while_timers_are_pending() {
     let cluster = Cluster::start(Diary::default).await.unwrap();
     let node = cluster.node(cluster.leader().await);
     let entries_within = async |seconds: u32| {
@@ -133,7 +133,7 @@ async fn a_backlog_of_timers_fires_in_order_and_in_bounded_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_command_that_cannot_be_scheduled_is_reported_to_its_proposer_or_else_stops_the_nodes() {
+async fn unencodable_timer_fails_its_proposer_or_stops_the_nodes() {
     let cluster = Cluster::start(Diary::default).await.unwrap();
     let error = cluster.node(0).propose(Command::ScheduleUnencodable(0)).await.unwrap_err();
     assert!(

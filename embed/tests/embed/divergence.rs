@@ -60,7 +60,7 @@ fn last_index(node: &Node<Tally>) -> Index {
 }
 
 #[tokio::test]
-async fn an_idle_cluster_finds_a_corrupt_node_without_writing_and_a_restart_heals_it() {
+async fn idle_cluster_detects_corruption_and_a_restart_heals_it() {
     let site = Site::new(3);
     let nodes = start(&site, |builder| builder).await;
     let follower = nodes.iter().position(|node| node.leader() != Some(node.id())).unwrap();
@@ -80,7 +80,7 @@ async fn an_idle_cluster_finds_a_corrupt_node_without_writing_and_a_restart_heal
 }
 
 #[tokio::test]
-async fn a_busy_cluster_finds_a_corrupt_node_and_its_snapshot_is_not_served() {
+async fn busy_cluster_detects_corruption_that_reached_a_snapshot() {
     let site = Site::new(3);
     let nodes =
         start(&site, |builder| builder.config(|config| config.state_hash_every = Some(u64::MAX))).await;
@@ -105,7 +105,7 @@ async fn a_busy_cluster_finds_a_corrupt_node_and_its_snapshot_is_not_served() {
 }
 
 #[tokio::test]
-async fn a_joining_node_with_another_apply_never_serves() {
+async fn joining_node_with_a_different_apply_never_serves() {
     let site = Site::new(3);
     let nodes = start(&site, |builder| builder).await;
     nodes[2].shutdown().await;
@@ -132,7 +132,7 @@ async fn a_starting_node_waits_while_no_majority_agrees() {
 }
 
 #[tokio::test]
-async fn a_node_starts_although_a_hash_takes_longer_than_a_read_may() {
+async fn starts_when_hashing_outlasts_the_request_timeout() {
     let dir = tempfile::tempdir().unwrap();
     let builder =
         quorate::builder(dir.path()).config(|config| config.request_timeout = Duration::from_millis(200));

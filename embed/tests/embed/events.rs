@@ -9,7 +9,7 @@ use crate::{
 };
 
 #[tokio::test(start_paused = true)]
-async fn a_subscription_continues_its_read_on_any_node_and_ends_with_the_node() {
+async fn subscription_continues_from_its_read_and_ends_with_the_node() {
     let mut cluster = Cluster::start(Diary::default).await.unwrap();
     let mut writers = JoinSet::new();
     for position in 0..3 {
@@ -45,7 +45,7 @@ async fn a_subscription_continues_its_read_on_any_node_and_ends_with_the_node() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_subscriber_gets_a_gap_and_holds_up_nothing() {
+async fn slow_subscriber_gets_a_gap_and_blocks_nothing() {
     let cluster =
         Cluster::start_with(1, |builder, _| builder.event_buffer(4).start(Diary::default())).await.unwrap();
     let mut events = cluster.node(0).subscribe();

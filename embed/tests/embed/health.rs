@@ -67,7 +67,7 @@ async fn health_follows_a_node_from_its_start_to_its_stop() {
 }
 
 #[tokio::test]
-async fn an_empty_node_says_which_peer_it_waits_for() {
+async fn empty_node_reports_the_peer_that_it_waits_for() {
     let site = Site::new(2);
     let builder = site.builder(0);
     let health = builder.health();
@@ -98,7 +98,7 @@ async fn a_test_cluster_replaces_a_wiped_node_and_stops_a_removed_one() {
 }
 
 #[tokio::test]
-async fn a_failed_start_from_a_clone_of_the_builder_leaves_the_health_of_the_node() {
+async fn failed_start_from_a_cloned_builder_does_not_affect_health() {
     let dir = tempfile::tempdir().unwrap();
     let builder = quorate::builder(dir.path());
     let _node = builder.clone().start(Diary::default()).await.unwrap();

@@ -70,7 +70,7 @@ async fn copies_that_list_only_each_other_send_nothing_to_the_originals() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_that_lists_the_originals_is_refused_also_when_its_original_is_down() {
+async fn copy_that_lists_the_originals_is_refused() {
     let (site, lab) = cluster_and_copies().await;
     let nodes = site.start_all().await;
     let (id, copy) = (nodes[1].id(), lab.builder(1).peers([&site.addresses[0], &site.addresses[2]]));
@@ -131,7 +131,7 @@ async fn a_restored_node_joins_only_a_cluster_from_the_same_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_that_has_served_is_not_undone_when_the_former_cluster_returns() {
+async fn restored_node_stops_when_the_former_cluster_returns() {
     let (site, _copies) = cluster_and_copies().await;
     let backup = site.root.path().join("backup");
     back_up(&backup, 50).await;
@@ -143,7 +143,7 @@ async fn a_restore_that_has_served_is_not_undone_when_the_former_cluster_returns
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_that_a_waiting_node_holds_cannot_be_restored() {
+async fn restore_refuses_a_directory_in_use() {
     let site = Site::new(2);
     let backup = site.root.path().join("backup");
     back_up(&backup, 5).await;
@@ -153,7 +153,7 @@ async fn a_directory_that_a_waiting_node_holds_cannot_be_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wiped_member_without_peers_joins_the_cluster_that_calls_it() {
+async fn wiped_member_without_peers_rejoins_when_contacted() {
     let site = Site::new(3);
     let nodes = site.start_all().await;
     nodes[0].propose(5).await.unwrap();
@@ -171,7 +171,7 @@ async fn a_wiped_member_without_peers_joins_the_cluster_that_calls_it() {
 }
 
 #[tokio::test]
-async fn a_wiped_member_without_peers_does_not_serve_while_its_cluster_lacks_a_quorum() {
+async fn wiped_member_without_peers_waits_for_its_clusters_quorum() {
     let (site, log) = (Site::new(3), Log::capture());
     let nodes = site.start_all().await;
     nodes[0].propose(5).await.unwrap();
@@ -199,7 +199,7 @@ async fn copies_of_one_restored_directory_give_one_cluster() {
 }
 
 #[tokio::test]
-async fn of_two_clusters_with_writes_the_smaller_stops_until_the_operator_has_chosen() {
+async fn smaller_of_two_clusters_with_writes_stops() {
     let (site, log) = (Site::new(3), Log::capture());
     stop_all(&site.start_all().await).await;
     fs::remove_dir_all(site.dir(2)).unwrap();
@@ -231,7 +231,7 @@ async fn of_two_clusters_with_writes_the_smaller_stops_until_the_operator_has_ch
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replaced_node_votes_when_its_start_returns() {
+async fn replaced_node_is_a_voter_when_start_returns() {
     let site = Site::new(3);
     let mut nodes = site.start_all().await;
     for (node, expected) in (0..3).zip(1..) {

@@ -107,7 +107,7 @@ async fn one_size_limit_applies_on_the_leader_and_its_followers() {
 }
 
 #[tokio::test]
-async fn the_log_makes_room_for_the_largest_command_and_batches_fit_into_it() {
+async fn log_limit_grows_to_fit_the_largest_command() {
     let dir = tempfile::tempdir().unwrap();
     let builder = quorate::builder(dir.path()).config(|config| config.limits.max_uncommitted_bytes = 1000);
     let node = within(builder.max_command_bytes(3000).start(Discard)).await.unwrap();

@@ -219,7 +219,7 @@ impl App for Holder {
 }
 
 #[tokio::test]
-async fn every_value_comes_back_equal_or_is_refused_before_anything_is_lost() {
+async fn values_round_trip_or_are_rejected_without_data_loss() {
     const SEEDS: u64 = 400;
     const SEEDS_PER_RESTART: u64 = 9;
     let dir = tempfile::tempdir().unwrap();

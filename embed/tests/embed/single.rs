@@ -45,7 +45,7 @@ async fn a_node_without_peers_never_starts_empty_after_losing_its_store() {
 }
 
 #[tokio::test]
-async fn another_application_does_not_start_and_loses_nothing() {
+async fn wrong_application_fails_to_start_and_keeps_the_data() {
     let dir = tempfile::tempdir().unwrap();
     let node = open(&dir, Cell(String::new())).await.unwrap();
     node.propose("ada".into()).await.unwrap();
@@ -133,7 +133,7 @@ async fn concurrent_commands_share_entries_and_get_their_own_replies() {
 }
 
 #[tokio::test]
-async fn a_port_that_is_released_a_moment_late_is_still_bound() {
+async fn bind_retries_while_the_port_is_in_use() {
     let site = Site::new(1);
     let socket = std::net::UdpSocket::bind(&site.addresses[0]).unwrap();
     let error = site.builder(0).start(Counter::default()).await.unwrap_err();

@@ -152,7 +152,7 @@ async fn an_older_release_can_neither_start_nor_join_after_the_switch() {
 }
 
 #[tokio::test]
-async fn each_migration_runs_once_in_a_new_cluster_and_across_skipped_releases() {
+async fn migrations_run_once_even_across_skipped_releases() {
     let [fresh, upgraded] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     open(&upgraded, Account::<1>::default()).await.unwrap().shutdown().await;
     for dir in [&fresh, &upgraded] {

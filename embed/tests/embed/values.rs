@@ -106,7 +106,7 @@ async fn a_null_works_in_commands_replies_and_snapshots() {
 }
 
 #[tokio::test]
-async fn a_state_that_would_change_keeps_its_log_and_its_reply_fails_only_the_caller() {
+async fn lossy_state_keeps_its_log_and_a_lossy_reply_fails_its_caller() {
     for (spoil, expected) in [
         (Spoil::Job, "`jobs[1]` cannot be decoded again: missing field `tags`"),
         (Spoil::Price, "`prices.tea\u{fffd}.off` would be decoded as another value"),
@@ -251,7 +251,7 @@ where
 }
 
 #[test]
-fn a_change_of_only_the_variant_is_found() {
+fn detects_a_value_that_decodes_as_another_variant() {
     #[derive(Clone, PartialEq, Serialize, Deserialize)]
     #[serde(untagged)]
     enum Size {
@@ -265,7 +265,7 @@ fn a_change_of_only_the_variant_is_found() {
 }
 
 #[tokio::test]
-async fn a_command_that_would_change_is_refused() {
+async fn rejects_a_command_that_does_not_round_trip() {
     let dir = tempfile::tempdir().unwrap();
     let node = open(&dir, Cell(NONE)).await.unwrap();
     let prices = vec![Price::Full { cents: 9 }, Price::Reduced { cents: 9, off: 1 }];

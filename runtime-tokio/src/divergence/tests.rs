@@ -25,7 +25,7 @@ fn range(divergence: &Divergence) -> (u64, u64, u64) {
 }
 
 #[test]
-fn all_replicas_stop_at_the_same_indexes() {
+fn stride_rounds_up_to_a_multiple() {
     let stride = Stride::new(NonZeroU64::new(10).unwrap());
     let stops = [1, 9, 10, 11, 20, 21].map(|from| stride.next(Index(from)).0);
     assert_eq!(stops, [10, 10, 10, 20, 20, 30]);
@@ -33,7 +33,7 @@ fn all_replicas_stop_at_the_same_indexes() {
 }
 
 #[test]
-fn the_first_difference_is_alarmed_once_with_its_range_and_who_is_alone_with_it() {
+fn reports_the_first_difference_once_with_range_and_minority() {
     let mut one = of([ONE, TWO, THREE], ONE);
     for index in [10, 20, 30] {
         assert_eq!(one.own(Index(index), index), []);
@@ -54,7 +54,7 @@ fn the_first_difference_is_alarmed_once_with_its_range_and_who_is_alone_with_it(
 }
 
 #[test]
-fn whoever_is_wrong_finds_that_too_and_says_so() {
+fn diverged_replica_finds_itself_in_the_minority() {
     let mut two = of([ONE, TWO, THREE], TWO);
     assert_eq!(two.report(ONE, &report(&[(10, 10), (20, 20)])), None, "not that far yet");
     assert_eq!(two.report(THREE, &report(&[(10, 10), (20, 20)])), None);
@@ -81,7 +81,7 @@ fn a_removed_peer_does_not_outvote_the_last_member() {
 }
 
 #[test]
-fn who_starts_anew_is_compared_anew() {
+fn restart_or_restore_resets_the_comparison() {
     let mut one = of([ONE, TWO, THREE], ONE);
     one.own(Index(10), 10);
     assert!(one.report(TWO, &report(&[(10, 11)])).is_some());
@@ -110,7 +110,7 @@ fn who_starts_anew_is_compared_anew() {
 }
 
 #[test]
-fn who_has_left_is_forgotten_and_what_is_kept_is_bounded() {
+fn forgets_removed_peers_and_bounds_its_history() {
     let mut one = of([ONE, TWO, THREE], ONE);
     one.report(TWO, &report(&[(10, 11)]));
     one.members([ONE, THREE]);
@@ -146,10 +146,10 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever is lost or late, replicas that are the same are never alarmed; and one that differs since some entry is, by
-    /// everyone, once, with a range that holds that entry.
+    /// Despite lost and late reports, equal replicas raise no alarm. Every node reports a diverged replica once,
+    /// with a range that contains the first differing entry.
     #[test]
-    fn only_what_differs_is_alarmed_and_its_range_holds_the_entry(
+    fn reports_only_real_divergence_with_a_correct_range(
         steps in prop::collection::vec(step(), 1..150),
         wrong in prop::option::of((0..3_usize, 1..30_u64)),
     ) {
@@ -206,7 +206,7 @@ proptest! {
 }
 
 #[test]
-fn a_third_one_that_had_no_hash_at_first_decides_with_its_next() {
+fn later_hash_from_a_third_replica_decides_the_minority() {
     let origin = Origin::default();
     let mut comparison = Comparison::new(NodeId(1), origin, [1, 2, 3].map(NodeId));
     comparison.own(Index(10), 666);

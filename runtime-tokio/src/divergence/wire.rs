@@ -89,7 +89,7 @@ mod tests {
     use crate::{telemetry::trace::TraceContext, transport::forward::encode_request};
 
     #[test]
-    fn reports_come_back_as_they_were_and_only_whole() {
+    fn reports_round_trip_and_malformed_ones_are_rejected() {
         let origin = Origin { incarnation: Incarnation(3), restored: Index(70) };
         for hashes in [vec![], vec![(Index(80), 1)], vec![(Index(80), 1), (Index(90), u64::MAX)]] {
             let report = Report { origin, hashes };

@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn applies_each_kind_in_order_and_answers_whom_it_concerns() {
+    fn applies_all_entry_kinds_in_order_and_answers_waiters() {
         let mut log = Log::default();
         let (waiting, mut answers): (Vec<_>, Vec<_>) = [3, 4, 6]
             .map(|index| {
@@ -582,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn stops_between_two_entries_when_told_to() {
+    fn quit_flag_stops_before_the_next_entry() {
         let mut log = Log::default();
         let mut at = start();
         let mut nobody = Vec::new().into_iter().peekable();

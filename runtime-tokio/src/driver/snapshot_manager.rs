@@ -669,7 +669,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn keeps_the_log_for_a_peer_that_has_the_newest_snapshot_but_not_the_entries_after_it() {
+    async fn keeps_the_entries_after_a_delivered_snapshot() {
         let membership = Membership::of_voters([NodeId(1), NodeId(2)]);
         let recovered = Recovered::fresh(Incarnation(1), membership);
         let mut raft = Raft::new(Config::new(NodeId(1)), recovered, Instant(0)).unwrap();

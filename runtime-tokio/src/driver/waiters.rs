@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn each_is_found_once_and_the_front_is_given_back() {
+    fn takes_each_waiter_once_and_frees_leading_slots() {
         let mut waiters = Waiters::new();
         assert_eq!(waiters.next(), Token(1));
         waiters.extend(["a", "b", "c", "d"]);

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn what_gives_way_is_done_elsewhere_and_the_caller_keeps_its_priority() {
+    async fn low_priority_work_runs_on_another_thread() {
         let runner = Runner::Threads(tokio::runtime::Handle::current());
         let (caller, before) = (thread::current().id(), nice());
         let mut done = 0;

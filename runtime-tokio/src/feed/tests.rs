@@ -266,7 +266,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn each_feed_tells_the_log_but_for_what_is_compacted(
+    fn feed_yields_the_log_with_gaps_only_for_compaction(
         ring in prop_oneof![Just(0_usize), 100..2000_usize],
         steps in prop::collection::vec(step(), 1..80),
     ) {
@@ -287,7 +287,7 @@ fn indexes(item: Result<FeedItem, FeedError>) -> (u64, u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_keeps_up_is_told_from_memory_and_who_does_not_from_the_log() {
+async fn fast_feed_reads_memory_and_slow_feed_reads_the_log() {
     let world = World::default();
     let recent = world.recent(2000);
     recent.push(&world.append(&[2, 2], 1));
@@ -313,7 +313,7 @@ async fn who_keeps_up_is_told_from_memory_and_who_does_not_from_the_log() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn to_give_up_waiting_loses_nothing() {
+async fn next_is_cancel_safe() {
     let world = World::default();
     let recent = world.recent(2000);
     let mut feed = Feed::new(recent.clone(), Index(1));
@@ -342,7 +342,7 @@ async fn to_give_up_waiting_loses_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_feed_ends_with_its_node_and_says_why() {
+async fn feed_ends_with_the_stop_reason() {
     let world = World::default();
     let recent = world.recent(2000);
     let stopped = Stopped { why: StopReason::Shutdown };
@@ -366,7 +366,7 @@ async fn a_feed_ends_with_its_node_and_says_why() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_tells_its_error_once() {
+async fn stream_yields_its_error_once() {
     let world = World::default();
     let recent = world.recent(2000);
     let mut feed = Feed::new(recent.clone(), Index(1));
@@ -380,9 +380,8 @@ async fn a_stream_tells_its_error_once() {
     assert_eq!(told, [Ok(()), Err(FeedError::Stopped(stopped))]);
 }
 
-/// A store that answers with something else is found out.
 #[tokio::test(start_paused = true)]
-async fn entries_other_than_those_asked_for_end_the_feed() {
+async fn unexpected_entries_from_the_store_end_the_feed() {
     struct Wrong(u64);
 
     impl LoadLog for Wrong {

@@ -61,7 +61,7 @@ mod tests {
     use crate::host::stub::Stub;
 
     #[tokio::test]
-    async fn an_idle_group_is_not_woken_to_be_looked_at() {
+    async fn idle_group_is_not_sampled_again() {
         let (idle, busy) = (Arc::new(Stub::default()), Arc::new(Stub::default()));
         let handles = || -> Vec<(GroupId, Arc<dyn GroupHandle>)> {
             vec![(GroupId(1), idle.clone()), (GroupId(2), busy.clone())]
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_waited_is_looked_at_again_until_nothing_does() {
+    async fn group_is_sampled_until_its_queues_are_empty() {
         let handle = Arc::new(Stub::default());
         let handles = || -> Vec<(GroupId, Arc<dyn GroupHandle>)> { vec![(GroupId(1), handle.clone())] };
         handle.reads.store(3, Relaxed);

@@ -666,7 +666,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_overtakes_a_shutdown_and_nothing_overtakes_a_failure() {
+    fn failure_overrides_a_shutdown_and_is_final() {
         let inbox = inbox();
         let taken = |why: StopReason| {
             inbox.stop(why);

@@ -141,7 +141,7 @@ impl Line {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_callers_each_have_their_command_applied_once() {
+async fn concurrent_commands_apply_exactly_once() {
     for seed in 0..40 {
         // A window so small that most have to wait, and so few bytes that it is full at times.
         let line = Line::new(Limits { sessions: 2, outstanding: 3, reply_bytes: 12, idle: None });
@@ -173,7 +173,7 @@ async fn many_callers_each_have_their_command_applied_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_that_expired_is_replaced_unless_nobody_knows_what_happened() {
+async fn expired_session_is_replaced_unless_the_outcome_is_unknown() {
     use Fate::{Hopeless, Later, Refused, Unheard, Works};
     let line = Line::new(small());
     let client = line.client();
@@ -213,7 +213,7 @@ async fn a_session_that_expired_is_replaced_unless_nobody_knows_what_happened() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_time_runs_out_on_is_told_apart() {
+async fn timeout_distinguishes_not_applied_from_unknown() {
     use Fate::{Hangs, Refused, Unheard, Works};
     let line = Line::new(small());
     let client = line.client().timeout(Duration::from_millis(50));
@@ -233,7 +233,7 @@ async fn what_time_runs_out_on_is_told_apart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_is_given_up_gives_its_place_back() {
+async fn cancelled_call_frees_its_slot() {
     let line = Line::new(Limits { outstanding: 2, ..small() });
     let client = Arc::new(line.client());
     client.register().await.unwrap();
@@ -260,7 +260,7 @@ async fn a_call_that_is_given_up_gives_its_place_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_says_the_time() {
+async fn client_clock_drives_session_expiry() {
     let idle = Some(Duration::from_millis(100));
     let line = Line::new(Limits { idle, ..small() });
     let time = Arc::new(AtomicU64::new(1_000));
@@ -280,7 +280,7 @@ async fn a_client_says_the_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_may_wait_for_ever() {
+async fn accepts_an_unlimited_timeout() {
     let line = Line::new(small());
     let client = line.client().timeout(Duration::MAX);
     line.script(&[Fate::Refused; 20]);

@@ -57,7 +57,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     #[test]
-    fn the_rate_is_kept_over_time_and_shared_in_turns() {
+    fn keeps_the_rate_over_time_and_across_callers() {
         let throttle = Throttle::new(NonZeroU64::new(64 << 20));
         let mut now = Duration::from_secs(1);
         for _ in 0..640 {
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_rate_nobody_waits() {
+    fn unlimited_rate_never_delays() {
         let throttle = Throttle::new(None);
         assert_eq!(
             (throttle.delay(usize::MAX), throttle.delay(usize::MAX)),
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_has_to_wait_sleeps() {
+    async fn pass_sleeps_to_keep_the_rate() {
         let throttle = Throttle::new(NonZeroU64::new(MIB as u64));
         let started = Instant::now();
         for _ in 0..5 {

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_it_does_not_know_and_what_is_cut_short() {
+    fn rejects_unknown_and_truncated_messages() {
         assert_eq!(decode_request(Bytes::new()), Err(DecodeError::Short));
         assert_eq!(decode_request(Bytes::from_static(&[2, 1])), Err(DecodeError::Version(2)));
         assert!(matches!(decode_request(Bytes::from_static(&[1, 9])), Err(DecodeError::Kind(9, _))));

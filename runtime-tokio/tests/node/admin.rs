@@ -41,7 +41,7 @@ fn only(op: ChangeOp) -> MembershipChange {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_goes_where_it_is_sent() {
+async fn transfers_leadership_to_a_valid_target() {
     let cluster = led_by_one().await;
     let transfer = |from, to| within(cluster.node(from).transfer_leadership(to));
     assert_eq!(transfer(ONE, Some(THREE)).await, Ok(THREE));
@@ -72,9 +72,9 @@ async fn leadership_goes_where_it_is_sent() {
     );
 }
 
-/// A proposal that meets a leader that is handing over waits for the next one.
+/// A proposal that reaches a leader during a transfer waits for the next leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn proposals_go_on_while_leadership_goes_round() {
+async fn proposals_continue_during_leadership_transfers() {
     let cluster = led_by_one().await;
     let proposers = cluster.nodes.values().cloned().map(|node| {
         tokio::spawn(async move {
@@ -111,7 +111,7 @@ async fn proposals_go_on_while_leadership_goes_round() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_shut_down_hands_over_first() {
+async fn leader_transfers_leadership_before_shutdown() {
     let mut cluster = led_by_one().await;
     within(cluster.node(ONE).propose("first")).await.unwrap();
     within(cluster.nodes.remove(&ONE).unwrap().shutdown()).await;
@@ -121,9 +121,9 @@ async fn a_leader_that_is_shut_down_hands_over_first() {
     assert_eq!(cluster.converged().await, ["first", "second"]);
 }
 
-/// Nobody who is gone is handed the leadership, however much of the log it has.
+/// An unreachable node is not chosen, even if its log is complete.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_gone_is_not_handed_over_to() {
+async fn shutdown_does_not_transfer_to_a_stopped_node() {
     for gone in [TWO, THREE] {
         let mut cluster = led_by_one().await;
         within(cluster.node(ONE).propose("all have it")).await.unwrap();
@@ -137,9 +137,8 @@ async fn whoever_is_gone_is_not_handed_over_to() {
     }
 }
 
-/// With nobody left to take it, it just stops.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_one_stops_without_handing_over() {
+async fn last_node_stops_without_a_transfer() {
     let mut cluster = led_by_one().await;
     for id in [THREE, TWO, ONE] {
         within(cluster.nodes.remove(&id).unwrap().shutdown()).await;
@@ -179,9 +178,9 @@ async fn nodes_join_and_leave() {
     assert!(matches!(again, Err(ControlError::Membership(ChangeError::IdUsed { id: ONE, .. }))), "{again:?}");
 }
 
-/// With a lease of an hour, a leader serves reads without hearing from anybody; and says what it can't.
+/// With an hour's lease, an isolated leader serves lease reads but fails linearizable ones.
 #[tokio::test(start_paused = true)]
-async fn reads_keep_what_they_promise() {
+async fn each_read_consistency_keeps_its_guarantee() {
     let leased = |builder| patient(builder).lease_reads(true).request_timeout(Duration::from_secs(2));
     let cluster = Cluster::in_virtual_time(3).started(leased).await;
     campaigns(&cluster, ONE).await;
@@ -211,9 +210,9 @@ async fn reads_keep_what_they_promise() {
     assert_eq!(cluster.stores[&ONE].log(GROUP).len(), 3);
 }
 
-/// The core hears of a snapshot when its bytes are there, and here they never are.
+/// The core may learn of a snapshot only after its data has been transferred.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_without_its_bytes_is_refused() {
+async fn rejects_install_snapshot_without_its_data() {
     use quorate_core::{Body, LogId, Message, Snapshot, Term};
     let cluster = led_by_one().await;
     let last = LogId::new(Term(9), Index(100));

@@ -32,7 +32,7 @@ async fn assert_forgotten(node: &Node<Words>) {
 }
 
 #[tokio::test]
-async fn whoever_waits_in_vain_makes_room_when_his_time_is_up() {
+async fn timed_out_reads_free_their_slots() {
     let node = start(ELECTION).await;
     for round in 0..3 {
         let four = || (node.read_with(NEVER, |_| ()), node.read_with(NEVER, |_| ()));
@@ -46,9 +46,9 @@ async fn whoever_waits_in_vain_makes_room_when_his_time_is_up() {
     within(node.shutdown()).await;
 }
 
-/// The leader has named an index that does not come, and the next reads wait for the end of that question.
+/// The follower never reaches the leader's read index, and later reads queue behind that request.
 #[tokio::test]
-async fn whoever_waits_at_a_follower_that_lags_makes_room_when_his_time_is_up() {
+async fn timed_out_reads_on_a_lagging_follower_free_their_slots() {
     let leader = Arc::new(Test::default());
     let builder = Node::builder(NodeId(2)).request_timeout(ELECTION).shutdown_timeout(LONG).max_pending(4);
     let node = leader.lead(builder.election_timeout(LONG)).await;
@@ -84,7 +84,7 @@ async fn whoever_waits_at_a_follower_that_lags_makes_room_when_his_time_is_up() 
 }
 
 #[tokio::test]
-async fn whoever_drops_his_call_makes_room_and_those_beside_him_wait_on() {
+async fn cancelled_read_frees_its_slot_and_leaves_others_pending() {
     let node = start(LONG).await;
     let other = tokio::spawn({
         let node = node.clone();
@@ -103,7 +103,7 @@ async fn whoever_drops_his_call_makes_room_and_those_beside_him_wait_on() {
 }
 
 #[tokio::test]
-async fn a_shutdown_does_not_wait_for_those_who_have_given_up() {
+async fn shutdown_does_not_wait_for_timed_out_reads() {
     let node = start(ELECTION).await;
     let outcome = within(node.read_with(NEVER, |_| ())).await;
     assert!(matches!(outcome, Err(ReadError::NoLeader { .. })), "{outcome:?}");
@@ -112,9 +112,9 @@ async fn a_shutdown_does_not_wait_for_those_who_have_given_up() {
     assert!(begun.elapsed() < LONG / 2, "it took {:?}", begun.elapsed());
 }
 
-/// The time that it may take counts from the first call on, while somebody waits.
+/// The shutdown timeout counts from the first call.
 #[tokio::test]
-async fn a_shutdown_that_is_asked_for_again_and_again_ends_in_time() {
+async fn repeated_shutdown_calls_do_not_extend_the_deadline() {
     let builder = Node::builder(NodeId(1)).request_timeout(2 * LONG).shutdown_timeout(Duration::from_secs(1));
     let node = builder.store(alone()).start(Words::default()).await.unwrap();
     let waiting = tokio::spawn({
@@ -126,9 +126,9 @@ async fn a_shutdown_that_is_asked_for_again_and_again_ends_in_time() {
     assert!(matches!(within(waiting).await.unwrap(), Err(ReadError::Stopped(_))));
 }
 
-/// Who waits for an index does not need this leader: another may bring it.
+/// The read does not need this leader, since the next one may commit the index.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_hands_over_although_somebody_waits_for_an_index() {
+async fn read_waiting_for_an_index_does_not_block_the_handover() {
     let mut cluster = Cluster::start_with(3, |builder| builder.shutdown_timeout(4 * ELECTION)).await;
     let leader = cluster.leader().await;
     let node = cluster.nodes.remove(&leader).unwrap();

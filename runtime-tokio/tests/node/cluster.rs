@@ -15,7 +15,7 @@ use quorate_runtime_tokio::{BoxFuture, Builder, ForwardError, Inbound, ProposeEr
 use crate::support::{Cluster, ELECTION, GROUP, Place, Words, spawn_propose, until, until_status, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_takes_proposals_and_reads_what_was_acknowledged() {
+async fn every_node_accepts_proposals_and_reads_acknowledged_writes() {
     let cluster = Cluster::start(3).await;
     let mut place = 0;
     for round in 0..20 {
@@ -38,7 +38,7 @@ async fn every_node_takes_proposals_and_reads_what_was_acknowledged() {
 
 /// In real time, two nodes can split the vote before the third has started, and then wait for the timeout.
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_starts_elects_at_once_and_waits_for_no_timeout() {
+async fn starting_cluster_elects_without_an_election_timeout() {
     let never = |config: &mut quorate_core::Config| config.election_timeout = Duration::from_secs(3_600);
     let mut cluster = Cluster::in_virtual_time(3);
     for (word, place) in [("first start", 1), ("second start", 2)] {
@@ -50,7 +50,7 @@ async fn a_cluster_that_starts_elects_at_once_and_waits_for_no_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_is_cut_off_is_replaced_and_comes_back() {
+async fn isolated_leader_is_replaced_and_rejoins() {
     let cluster = Cluster::in_virtual_time(3).started(|builder| builder.request_timeout(ELECTION * 5)).await;
     let old = cluster.leader().await;
     within(propose(&cluster, old, "before")).await;
@@ -77,7 +77,7 @@ async fn a_leader_that_is_cut_off_is_replaced_and_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_restarts_with_its_data_one_by_one_and_as_a_whole() {
+async fn data_survives_rolling_and_full_restarts() {
     let mut cluster = Cluster::start(3).await;
     for n in 0..50 {
         cluster.node(NodeId(n % 3 + 1)).propose(format!("{n}")).await.unwrap();
@@ -98,7 +98,7 @@ async fn a_cluster_restarts_with_its_data_one_by_one_and_as_a_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_nothing_happens_and_that_is_said() {
+async fn requests_fail_without_a_quorum() {
     let mut cluster = Cluster::of(3);
     let lone = NodeId(1);
     cluster.start_node(lone, |builder| builder.request_timeout(ELECTION)).await;
@@ -117,7 +117,6 @@ async fn without_a_quorum_nothing_happens_and_that_is_said() {
     assert_eq!(cluster.converged().await, Vec::<String>::new());
 }
 
-/// Requests wait for a leader that isn't there yet, and find it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proposals_wait_for_the_first_leader() {
     let cluster = Cluster::start(3).await;
@@ -199,7 +198,7 @@ async fn start_unreliable(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_may_have_happened_is_never_tried_again() {
+async fn proposal_with_an_unknown_outcome_is_not_retried() {
     let (cluster, _) = start_unreliable(&[Fault::LoseAnswer], |builder| builder).await;
     let leader = cluster.leader().await;
     for id in cluster.others(leader) {
@@ -215,7 +214,7 @@ async fn what_may_have_happened_is_never_tried_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_busy_leader_is_overload_and_not_asked_again() {
+async fn busy_leader_is_reported_as_overload_without_a_retry() {
     let (cluster, asked) = start_unreliable(&[Fault::Busy], |builder| builder).await;
     let leader = cluster.leader().await;
     for id in cluster.others(leader) {
@@ -233,9 +232,8 @@ async fn a_busy_leader_is_overload_and_not_asked_again() {
     }
 }
 
-/// A node that stops lets end what is under way, with others too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_follower_has_handed_on_is_answered_before_it_stops() {
+async fn shutdown_waits_for_forwarded_proposals() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let [stops, stays] = cluster.others(leader)[..] else { panic!() };
@@ -251,9 +249,9 @@ async fn what_a_follower_has_handed_on_is_answered_before_it_stops() {
     asked.await.unwrap().unwrap();
 }
 
-/// Whoever leads: it is never taken, however often it is tried.
+/// Followers reject it too, without forwarding it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_too_big_is_refused_on_every_node() {
+async fn every_node_rejects_an_oversized_proposal() {
     let limit = |config: &mut quorate_core::Config| config.max_uncommitted_bytes = 1000;
     let cluster = Cluster::start_with(3, |builder| builder.config(limit)).await;
     cluster.leader().await;
@@ -264,7 +262,7 @@ async fn what_is_too_big_is_refused_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_transport_never_brings_to_the_leader_is_too_big() {
+async fn rejects_a_proposal_above_the_transport_limit() {
     let never = |config: &mut quorate_core::Config| config.election_timeout = Duration::from_secs(3_600);
     let (cluster, asked) = start_unreliable(&[Fault::Busy], |builder| builder.config(never)).await;
     let leader = cluster.first_leader().await;
@@ -276,7 +274,7 @@ async fn what_the_transport_never_brings_to_the_leader_is_too_big() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reply_that_cannot_be_read_says_that_it_happened() {
+async fn undecodable_reply_is_reported_as_applied() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let other = cluster.others(leader)[0];
@@ -285,7 +283,7 @@ async fn a_reply_that_cannot_be_read_says_that_it_happened() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_others_send_is_looked_at_before_it_is_believed() {
+async fn rejects_invalid_requests_and_messages_from_peers() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let stranger = cluster.network.transport(NodeId(99));
@@ -337,7 +335,7 @@ async fn leadership_can_be_watched() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_node_should_come_to_can_be_waited_for() {
+async fn waits_for_a_leader_and_for_an_applied_index() {
     let mut cluster = Cluster::start(3).await;
     let leader = within(cluster.node(NodeId(1)).until_led()).await.unwrap();
     let other = cluster.others(leader)[0];

@@ -26,9 +26,9 @@ async fn base(node: &Node<Words>) -> Index {
     node.status().await.unwrap().raft.base.index
 }
 
-/// The store is never idle meanwhile: commands that gathered until it was waited for the last piece.
+/// The store is never idle meanwhile, so commands must not be held until it is.
 #[tokio::test]
-async fn a_command_waits_for_a_piece_and_not_for_all_of_them() {
+async fn commands_commit_during_compaction() {
     let (node, up_to) = cutting(&alone()).await;
     for _ in 0..10 {
         within(node.propose("new")).await.unwrap();
@@ -38,7 +38,7 @@ async fn a_command_waits_for_a_piece_and_not_for_all_of_them() {
 }
 
 #[tokio::test]
-async fn the_log_is_cut_faster_than_it_grows() {
+async fn compaction_outpaces_log_growth() {
     let (node, up_to) = cutting(&alone()).await;
     // Each is longer than all that is to go.
     for _ in 0..20 {

@@ -48,7 +48,7 @@ async fn start<S: StateMachine>(machine: S) -> Node<S> {
 }
 
 #[tokio::test]
-async fn all_is_done_though_nothing_else_happens() {
+async fn cleanup_completes_on_an_idle_node() {
     let chores = Chores::default();
     let node = start(chores.clone()).await;
     for _ in 0..2 {
@@ -58,14 +58,14 @@ async fn all_is_done_though_nothing_else_happens() {
 }
 
 #[tokio::test]
-async fn so_it_is_within_sessions() {
+async fn cleanup_runs_through_sessions() {
     let chores = Chores(Arc::new(1_000.into()));
     let _node = start(Sessions::new(chores.clone(), Limits::default()).unwrap()).await;
     until(|| chores.is_tidy().then_some(())).await;
 }
 
 #[tokio::test]
-async fn neither_commands_nor_reads_nor_a_shutdown_wait_for_all_of_it() {
+async fn cleanup_does_not_block_commands_reads_or_shutdown() {
     let node = start(Chores::default()).await;
     for chores in [0, u64::MAX].repeat(50) {
         within(node.propose(chores.to_string())).await.unwrap();
@@ -75,7 +75,7 @@ async fn neither_commands_nor_reads_nor_a_shutdown_wait_for_all_of_it() {
 }
 
 #[tokio::test]
-async fn a_panic_stops_the_node() {
+async fn panic_in_cleanup_stops_the_node() {
     let node = start(Chores::default()).await;
     node.propose(UNLUCKY.to_string()).await.unwrap();
     assert!(matches!(within(node.stopped()).await.why, StopReason::Panicked { .. }));

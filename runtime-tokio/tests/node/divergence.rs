@@ -108,9 +108,9 @@ fn assert_found(me: NodeId, found: &Divergence, wrong: NodeId, since: Index, eve
     assert!(minority.is_empty() || *minority == [wrong], "{found}");
 }
 
-/// The machine does what it is for: all hash to the same before it, and one to something else after it.
+/// Also checks the fixture: the hashes are equal before the faulty command, and differ after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_three_diverges_and_its_hash_shows_it() {
+async fn divergence_is_not_reported_unless_comparison_is_enabled() {
     let wrong = NodeId(2);
     let nodes = start(wrong, 20, |builder| builder).await;
     for (commands, differs) in [(19, false), (5, true)] {
@@ -126,9 +126,9 @@ async fn one_of_three_diverges_and_its_hash_shows_it() {
     assert!(nodes.iter().all(|node| node.divergences().borrow().is_empty()), "nobody was asked to compare");
 }
 
-/// Everybody finds it, also the one that went astray itself; and says where, once for each.
+/// Each node, including the faulty one, reports the range once per peer that differs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_three_diverges_and_everybody_finds_that() {
+async fn every_node_detects_a_diverged_replica() {
     let (wrong, every) = (NodeId(2), 8);
     let nodes =
         start(wrong, 20, |builder| builder.compare_state_every(NonZeroU64::new(every).unwrap())).await;
@@ -247,9 +247,9 @@ impl Trio {
     }
 }
 
-/// Whatever is done to a cluster, who is the same is not alarmed; and who is not the same afterwards is found.
+/// A real divergence is still detected afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restarts_snapshots_and_other_leaders_alarm_nobody() {
+async fn restarts_snapshots_and_transfers_cause_no_false_divergence() {
     let mut trio = Trio::start(&Trio::IDS).await;
     within(trio.nodes[0].propose("first")).await.unwrap();
     for round in 0..6_usize {
@@ -290,9 +290,9 @@ async fn restarts_snapshots_and_other_leaders_alarm_nobody() {
     }
 }
 
-/// Who joins later is compared from then on.
+/// A node that joins later is compared from then on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_that_diverges_is_found() {
+async fn detects_a_diverged_learner() {
     let trio = Trio::start(&Trio::IDS[..2]).await;
     let learner = Trio::IDS[2];
     let leader = within(trio.nodes[0].until_led()).await.unwrap();
@@ -309,9 +309,8 @@ async fn a_learner_that_diverges_is_found() {
     }
 }
 
-/// A report is for members, and must be one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reports_that_are_none_are_refused_and_those_of_strangers_ignored() {
+async fn rejects_malformed_reports_and_ignores_non_members() {
     let (network, me, stranger) = (MemoryNetwork::new(), NodeId(1), NodeId(9));
     let transport = network.transport(stranger);
     transport.start(Arc::new(Deaf));

@@ -33,7 +33,7 @@ pub(crate) async fn assert_stopped(node: &Node<Words>, stopped: &Stopped) {
 }
 
 #[tokio::test]
-async fn a_failed_store_stops_its_node_and_those_who_wait_hear_unknown() {
+async fn store_failure_stops_the_node_with_unknown_outcomes() {
     let store = alone();
     let node = start_alone(&store).await;
     assert_eq!(node.propose("kept").await, Ok(Place(1)));
@@ -95,9 +95,9 @@ impl Drop for Bomb {
     }
 }
 
-/// Whatever ends the thread of the state machine, the node doesn't go on without it.
+/// The node must stop however its apply thread ends.
 #[tokio::test]
-async fn a_read_whose_result_panics_as_it_is_dropped_stops_its_node() {
+async fn panic_while_dropping_a_read_result_stops_the_node() {
     let node = start_alone(&alone()).await;
     let ((open, gate), (reached, at_gate)) = (mpsc::channel::<()>(), oneshot::channel());
     let reader = node.clone();
@@ -223,9 +223,9 @@ async fn a_log_that_cannot_be_read_stops_its_node() {
     assert_stopped(&node, &storage("entry 1 is damaged")).await;
 }
 
-/// The driver hears of both in the same turn.
+/// The driver receives both in the same iteration.
 #[tokio::test]
-async fn a_failure_is_told_although_a_shutdown_comes_with_it() {
+async fn storage_failure_takes_precedence_over_a_shutdown() {
     let store = alone();
     let node = start_alone(&store).await;
     node.propose("there").await.unwrap();
@@ -244,7 +244,7 @@ async fn a_failure_is_told_although_a_shutdown_comes_with_it() {
 }
 
 #[tokio::test]
-async fn a_store_that_panics_has_failed() {
+async fn store_panic_is_a_storage_failure() {
     let faulty = Faulty { panics: true, ..Faulty::unreadable(alone()) };
     let node = Node::builder(NodeId(1)).store(faulty).start(Words::default()).await.unwrap();
     let why = "the store panicked: disk on fire. Keep the data, report this as a bug in the store, and start the node again";
@@ -252,7 +252,7 @@ async fn a_store_that_panics_has_failed() {
 }
 
 #[tokio::test]
-async fn a_node_that_another_has_taken_the_store_from_stops() {
+async fn node_stops_when_another_opens_its_store() {
     let store = alone();
     let old = start_alone(&store).await;
     old.propose("old").await.unwrap();
@@ -264,9 +264,9 @@ async fn a_node_that_another_has_taken_the_store_from_stops() {
     assert_eq!(store.log(GROUP).last().unwrap().term().0, 2);
 }
 
-/// A runtime that is shut down takes its nodes with it: who asks from elsewhere is told.
+/// The calls come from another runtime.
 #[test]
-fn a_node_whose_runtime_is_gone_says_so() {
+fn node_reports_that_its_runtime_has_shut_down() {
     let runtime =
         || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let (first, second) = (runtime(), runtime());

@@ -60,9 +60,9 @@ async fn propose(node: &Node<Words>, words: std::ops::Range<u32>) {
     }
 }
 
-/// On the leader and on followers, from before and from the middle, from memory and from the log.
+/// Covers leader and followers, early and late subscriptions, and entries from memory and from the log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_node_tells_all_that_it_applies_from_wherever_one_likes() {
+async fn feed_yields_applied_entries_from_any_index_on_any_node() {
     let mut cluster = Cluster::of(3);
     for id in cluster.ids() {
         // One of them keeps nothing for feeds.
@@ -93,9 +93,9 @@ async fn each_node_tells_all_that_it_applies_from_wherever_one_likes() {
     }
 }
 
-/// What a snapshot has taken the place of is told as a gap, and the rest follows.
+/// The feed continues with the entries after the gap.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_compacted_is_a_gap() {
+async fn compacted_entries_are_a_gap() {
     let policy = SnapshotPolicy { keep_entries: 5, ..SnapshotPolicy::manual() };
     let node = start_alone_with(&alone(), |builder| builder.snapshots(policy)).await;
     propose(&node, 0..30).await;
@@ -156,7 +156,7 @@ async fn an_installed_snapshot_is_a_gap() {
     cluster.shutdown().await;
 }
 
-/// A feed doesn't keep its node alive, and says why that has stopped.
+/// A feed does not keep its node alive, and reports why it stopped.
 #[tokio::test]
 async fn a_feed_ends_with_its_node() {
     for dropped in [false, true] {
@@ -202,7 +202,7 @@ async fn each_group_of_a_host_has_its_own_feed() {
 }
 
 #[tokio::test]
-async fn a_log_that_can_not_be_read_ends_the_feed_and_stops_the_node() {
+async fn unreadable_log_ends_the_feed_and_stops_the_node() {
     let builder = Node::builder(NodeId(1)).store(Faulty::unreadable(alone())).feed_bytes(0);
     let node = builder.start(Words::default()).await.unwrap();
     propose(&node, 0..3).await;

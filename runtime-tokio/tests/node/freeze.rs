@@ -27,7 +27,7 @@ pub(crate) async fn frozen<S: StateMachine>(node: &Node<S>) -> (Snapshot, Vec<u8
 }
 
 #[tokio::test]
-async fn a_frozen_state_stays_as_it_was_and_says_where_it_is() {
+async fn frozen_state_is_immutable_and_has_its_log_position() {
     let node = start_alone(&alone()).await;
     node.propose("one").await.unwrap();
     node.propose("two").await.unwrap();
@@ -42,7 +42,7 @@ async fn a_frozen_state_stays_as_it_was_and_says_where_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn on_any_node_it_holds_all_that_was_acknowledged_before_with_the_membership_in_force() {
+async fn freeze_includes_acknowledged_writes_and_current_membership() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     cluster.node(leader).propose("one").await.unwrap();
@@ -66,7 +66,7 @@ async fn on_any_node_it_holds_all_that_was_acknowledged_before_with_the_membersh
 }
 
 #[tokio::test]
-async fn a_machine_that_takes_no_snapshots_says_so_and_a_stopped_node_too() {
+async fn freeze_fails_if_unsupported_or_stopped() {
     let node = Node::builder(NodeId(1)).store(alone()).start(Nothing).await.unwrap();
     assert_eq!(node.freeze().await.map(|_| ()), Err(FreezeError::Unsupported));
     node.shutdown().await;
@@ -102,7 +102,7 @@ async fn a_node_starts_from_the_newest_snapshot_and_applies_only_the_rest() {
 }
 
 #[tokio::test]
-async fn a_node_whose_log_ends_with_the_snapshot_knows_where_it_is() {
+async fn restart_from_a_snapshot_at_the_log_end_keeps_its_position() {
     let store = alone();
     let node = start_alone(&store).await;
     node.propose("one").await.unwrap();
@@ -118,7 +118,7 @@ async fn a_node_whose_log_ends_with_the_snapshot_knows_where_it_is() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_the_machine_can_not_take_is_named_and_harms_nothing() {
+async fn failed_restore_at_start_names_the_snapshot() {
     for (bytes, why) in [
         (&b"numbers:1"[..], "these are no words"),
         (b"words:\xFF", "invalid utf-8"),

@@ -118,7 +118,7 @@ async fn a_group_is_opened_once_and_removed_only_when_it_is_not_open() {
     assert!(matches!(open(&host, group).await, Err(StartError::HostClosed)));
 }
 
-/// While a commit is under way the writes of all groups gather behind it, and go into the next one together.
+/// The writes of all groups that arrive during one commit go into the next.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_groups_share_a_commit() {
     let store = MemoryStore::default();
@@ -150,9 +150,9 @@ async fn a_store_that_fails_stops_all_groups() {
     within(host.shutdown()).await;
 }
 
-/// It did not panic, nor was it asked.
+/// The error must not blame a panic in the store, which never sees this request.
 #[tokio::test(start_paused = true)]
-async fn a_group_that_was_to_be_opened_when_the_store_failed_finds_its_host_closed() {
+async fn open_queued_behind_a_failing_commit_reports_a_closed_host() {
     let store = MemoryStore::default();
     let host = Host::builder(NodeId(1)).in_virtual_time(|_| Duration::from_millis(10));
     let host = host.start(store.clone()).unwrap();
@@ -171,9 +171,9 @@ async fn a_group_that_was_to_be_opened_when_the_store_failed_finds_its_host_clos
     within(host.shutdown()).await;
 }
 
-/// Whatever of the old life is still under way belongs to it, and not to the new one.
+/// Work that is still in flight belongs to the old incarnation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dropped_node_makes_room_for_another() {
+async fn group_reopens_after_its_node_is_dropped() {
     let store = MemoryStore::default();
     let host = Host::builder(NodeId(1)).start(store.clone()).unwrap();
     within(host.create(GroupId(1), Membership::of_voters([NodeId(1)]))).await.unwrap();

@@ -14,7 +14,7 @@ use crate::{
 const STUCK: Duration = Duration::from_secs(4);
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_whose_disk_makes_no_progress_hands_over() {
+async fn leader_with_a_stalled_disk_transfers_leadership() {
     let cluster = Cluster::in_virtual_time(3).started(|builder| builder).await;
     let leader = cluster.leader().await;
     within(cluster.node(leader).propose("before")).await.unwrap();
@@ -31,9 +31,8 @@ async fn a_leader_whose_disk_makes_no_progress_hands_over() {
     assert_eq!(within(cluster.converged()).await, ["before", "meanwhile", "after"]);
 }
 
-/// The one that could take over doesn't hear of it: leading on would help nobody.
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_cannot_hand_over_steps_down() {
+async fn stalled_leader_steps_down_if_the_transfer_fails() {
     let cluster = Cluster::in_virtual_time(3).started(|builder| builder).await;
     let leader = cluster.leader().await;
     within(cluster.node(leader).propose("before")).await.unwrap();
@@ -48,7 +47,7 @@ async fn a_leader_that_cannot_hand_over_steps_down() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_alone_leads_on_whatever_its_disk_does() {
+async fn sole_voter_keeps_leading_with_a_stalled_disk() {
     let cluster = Cluster::in_virtual_time(1).started(|builder| builder).await;
     let node = cluster.node(NodeId(1));
     within(node.propose("before")).await.unwrap();
@@ -75,7 +74,7 @@ pub(crate) async fn all_asleep<S: StateMachine>(nodes: &[Node<S>]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_group_sleeps_and_wakes_for_work() {
+async fn idle_group_quiesces_and_wakes_for_requests() {
     let (_network, nodes) = sleepers().await;
     within(nodes[0].propose("work")).await.unwrap();
     all_asleep(&nodes).await;
@@ -94,7 +93,7 @@ async fn an_idle_group_sleeps_and_wakes_for_work() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_is_gone_is_replaced_though_all_sleep() {
+async fn quiescent_group_replaces_a_dropped_leader() {
     let (_network, mut nodes) = sleepers().await;
     within(nodes[0].propose("work")).await.unwrap();
     all_asleep(&nodes).await;

@@ -35,7 +35,7 @@ fn is_its_own(thread: &[u8]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_what_says_that_it_is_brief_is_done_on_other_threads_than_the_state_machines() {
+async fn only_brief_work_runs_inline() {
     let node = Node::builder(NodeId(1)).store(alone()).start(Where).await.unwrap();
     let mut elsewhere = [0; 2];
     for _ in 0..50 {
@@ -75,22 +75,22 @@ async fn until_done_by(count: usize, threads: fn(&[u8]) -> bool) {
 }
 
 #[tokio::test]
-async fn many_at_once_are_not_brief() {
+async fn batch_above_the_inline_limit_runs_on_the_apply_thread() {
     until_done_by(65, is_its_own).await;
 }
 
 #[tokio::test]
-async fn more_at_once_are_brief_where_one_thread_does_all() {
+async fn current_thread_runtime_has_a_higher_inline_limit() {
     until_done_by(64, |thread| !is_its_own(thread)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn few_at_once_are_not_brief_where_there_are_workers() {
+async fn multi_thread_runtime_has_a_lower_inline_limit() {
     tokio::spawn(until_done_by(17, is_its_own)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_panic_stops_the_node_wherever_it_is() {
+async fn panic_in_an_inline_command_stops_the_node() {
     let node = Node::builder(NodeId(1)).store(alone()).start(Where).await.unwrap();
     node.propose("brief").await.unwrap();
     let Err(ProposeError::Unknown { why }) = node.propose("brief panic").await else { panic!("it panicked") };

@@ -76,7 +76,7 @@ impl Seen {
 }
 
 #[tokio::test]
-async fn a_cluster_tells_what_it_does() {
+async fn cluster_reports_exactly_the_listed_metrics() {
     let mut seen = Seen::record();
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -185,7 +185,7 @@ async fn a_cluster_tells_what_it_does() {
 }
 
 #[tokio::test]
-async fn a_follower_that_is_cut_off_is_seen_to_lag() {
+async fn reports_the_lag_of_an_isolated_follower() {
     let mut seen = Seen::record();
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -207,7 +207,7 @@ async fn a_follower_that_is_cut_off_is_seen_to_lag() {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_told_of_by_whoever_takes_sends_receives_and_restores_it() {
+async fn reports_snapshots_taken_sent_received_and_restored() {
     let mut seen = Seen::record();
     let policy = SnapshotPolicy { keep_entries: 0, keep_bytes: 0, ..SnapshotPolicy::manual() };
     let mut cluster = Cluster::start_with(3, |builder| builder.snapshots(policy.clone())).await;
@@ -245,7 +245,7 @@ async fn a_snapshot_is_told_of_by_whoever_takes_sends_receives_and_restores_it()
 }
 
 #[tokio::test]
-async fn groups_are_told_apart_only_if_asked_for() {
+async fn group_labels_depend_on_the_metrics_level() {
     for (level, series, absent) in [
         (MetricsLevel::PerHost, "quorate_proposals_total{node=1}", "group="),
         (
@@ -286,9 +286,9 @@ async fn groups_are_told_apart_only_if_asked_for() {
     }
 }
 
-/// By the node itself and in the metrics alike.
+/// The node's status and the metrics must agree.
 #[tokio::test]
-async fn what_is_refused_is_counted_whatever_it_is() {
+async fn counts_refused_requests_and_messages() {
     let mut seen = Seen::record();
     let (network, id) = (MemoryNetwork::new(), NodeId(1));
     let builder = Node::builder(id).max_pending(1).transport(network.transport(id)).store(alone());
@@ -328,7 +328,7 @@ impl StateMachine for Odd {
 }
 
 #[tokio::test]
-async fn replicas_that_differ_are_counted() {
+async fn counts_divergences() {
     let mut seen = Seen::record();
     let (network, ids) = (MemoryNetwork::new(), [1, 2].map(NodeId));
     let mut nodes = Vec::new();

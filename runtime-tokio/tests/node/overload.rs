@@ -50,7 +50,7 @@ pub(crate) async fn hold(node: &Node<Words>) -> (mpsc::Sender<()>, JoinHandle<Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn proposers_that_come_together_share_their_commits() {
+async fn concurrent_proposals_share_commits() {
     let store = alone();
     store.set_commit_time(Duration::from_millis(1));
     let node = start_alone(&store).await;
@@ -78,7 +78,7 @@ async fn proposers_that_come_together_share_their_commits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bound_on_pending_proposals_is_kept() {
+async fn limits_pending_proposals() {
     let store = alone();
     let node = limited(&store, |node| node.max_pending(10)).await;
     store.set_commit_time(Duration::from_millis(20));
@@ -92,9 +92,9 @@ async fn a_bound_on_pending_proposals_is_kept() {
     assert_eq!(node.propose("after").await, Ok(Place(done as u64 + 1)));
 }
 
-/// Whoever has a reply does not count any more.
+/// An answered request must free its slot before the caller resumes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_after_the_other_finds_room_for_one() {
+async fn sequential_requests_fit_a_limit_of_one() {
     let node = limited(&alone(), |node| node.max_pending(1)).await;
     for n in 0..500 {
         assert_eq!(within(node.propose(format!("{n}"))).await, Ok(Place(n + 1)));
@@ -102,9 +102,8 @@ async fn one_after_the_other_finds_room_for_one() {
     }
 }
 
-/// Whoever waits for the state machine counts, until that has come to him.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn proposals_that_wait_for_the_state_machine_count() {
+async fn committed_proposals_count_as_pending_until_applied() {
     let node = limited(&alone(), |node| node.max_pending(3)).await;
     let (go, reading) = hold(&node).await;
     let proposers = ["a", "b", "c"].map(|word| spawn_propose(&node, word));
@@ -120,9 +119,9 @@ async fn proposals_that_wait_for_the_state_machine_count() {
     assert_eq!(within(node.propose("room again")).await, Ok(Place(4)));
 }
 
-/// They have their answers, and do something else than to look.
+/// Their replies are ready, but their callers never poll them.
 #[tokio::test(start_paused = true)]
-async fn proposers_that_nobody_polls_are_in_nobodys_way() {
+async fn unpolled_proposals_do_not_cause_overload() {
     let patience = Duration::from_secs(4);
     let node =
         limited(&alone(), |node| node.virtual_host(virtual_host(NodeId(1))).request_timeout(patience)).await;
@@ -139,7 +138,7 @@ async fn proposers_that_nobody_polls_are_in_nobodys_way() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bound_on_uncommitted_bytes_is_kept() {
+async fn limits_uncommitted_bytes() {
     let store = alone();
     let node = limited(&store, |node| node.config(|config| config.max_uncommitted_bytes = 4096)).await;
     store.set_commit_time(Duration::from_millis(20));
@@ -150,9 +149,9 @@ async fn a_bound_on_uncommitted_bytes_is_kept() {
     assert_eq!(node.propose("after").await, Ok(Place(done as u64 + 1)));
 }
 
-/// A slow state machine lets the log run ahead of it: who waits is bounded all the same.
+/// The log runs ahead of the state machine, but pending proposals stay bounded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_state_machine_pushes_back() {
+async fn slow_state_machine_causes_backpressure() {
     let node = limited(&alone(), |node| {
         node.max_pending(20).config(|config| {
             config.max_applying_bytes = 40;
@@ -169,7 +168,7 @@ async fn a_slow_state_machine_pushes_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_comes_while_the_store_is_at_work_is_one_batch() {
+async fn proposals_during_a_write_form_one_batch() {
     let cluster = Cluster::in_virtual_time(1).started(|builder| builder).await;
     let node = cluster.node(NodeId(1));
     node.propose("first").await.unwrap();
@@ -187,9 +186,9 @@ async fn what_comes_while_the_store_is_at_work_is_one_batch() {
     assert!(batches <= 2, "{batches} for 20 proposals");
 }
 
-/// None of them can be committed before it.
+/// They could not commit before the previous batch anyway.
 #[tokio::test(start_paused = true)]
-async fn what_comes_while_a_batch_is_being_committed_is_the_next() {
+async fn proposals_wait_for_the_previous_commit_unless_the_batch_is_full() {
     let mut cluster = patient_cluster().await;
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
@@ -220,7 +219,7 @@ async fn what_comes_while_a_batch_is_being_committed_is_the_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reads_that_come_while_a_quorum_is_asked_share_the_next_question() {
+async fn reads_during_a_read_index_round_share_the_next() {
     let mut cluster = patient_cluster().await;
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
@@ -240,9 +239,9 @@ async fn reads_that_come_while_a_quorum_is_asked_share_the_next_question() {
     cluster.shutdown().await;
 }
 
-/// Its followers commit what the leader's own disk has yet to write: that must not pile up either.
+/// The followers commit entries that the leader has not persisted, which must stay bounded too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_with_a_slow_disk_pushes_back() {
+async fn slow_leader_disk_causes_backpressure() {
     let limit = |config: &mut quorate_core::Config| {
         config.max_unpersisted_bytes = 5000;
         // What has gathered goes to the core in pieces of this.
@@ -261,7 +260,7 @@ async fn a_leader_with_a_slow_disk_pushes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bound_on_pending_reads_is_kept() {
+async fn limits_pending_reads() {
     let node = limited(&alone(), |node| node.max_pending(10)).await;
     let (go, first) = hold(&node).await;
     // Linearizable ones get their read index, and wait for the state machine like the others.
@@ -288,7 +287,7 @@ async fn a_bound_on_pending_reads_is_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshots_are_taken_though_there_is_no_room_for_another_read() {
+async fn snapshots_are_exempt_from_the_read_limit() {
     let often = SnapshotPolicy {
         entries: 10,
         size_percent: 0,
@@ -310,9 +309,9 @@ async fn snapshots_are_taken_though_there_is_no_room_for_another_read() {
     until(|| (node.snapshot_counts().taken > 0).then_some(())).await;
 }
 
-/// It asks nobody, so nobody else is to blame.
+/// It involves no other node, so the error must not mention a leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stale_read_that_the_state_machine_does_not_come_to_says_so() {
+async fn stale_read_timeout_blames_the_state_machine() {
     let patience = Duration::from_millis(500);
     let node = limited(&alone(), |node| node.request_timeout(patience)).await;
     let (go, reading) = hold(&node).await;
@@ -327,7 +326,7 @@ async fn a_stale_read_that_the_state_machine_does_not_come_to_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_state_machine_loses_no_leadership() {
+async fn slow_state_machine_causes_no_election() {
     let cluster =
         Cluster::start_with(3, |builder| builder.election_timeout(Duration::from_millis(600))).await;
     let leader = cluster.leader().await;

@@ -76,7 +76,7 @@ async fn start(store: &MemoryStore, disk: &Disk) -> Result<Node<OnDisk>, StartEr
 }
 
 #[tokio::test]
-async fn what_it_holds_is_not_applied_again_and_what_it_lost_is() {
+async fn restart_replays_only_unsaved_entries() {
     let (store, disk) = (alone(), Disk { lazy: 2, ..Disk::default() });
     let (mut words, mut lost) = (Vec::new(), 0);
     for round in 0..10 {
@@ -96,7 +96,7 @@ async fn what_it_holds_is_not_applied_again_and_what_it_lost_is() {
 }
 
 #[tokio::test]
-async fn a_state_of_another_log_is_refused() {
+async fn rejects_a_state_from_another_log() {
     let (store, disk) = (alone(), Disk::default());
     let node = start(&store, &disk).await.unwrap();
     for word in ["one", "two"] {
@@ -120,7 +120,7 @@ async fn a_state_of_another_log_is_refused() {
 }
 
 #[tokio::test]
-async fn storage_that_fails_stops_the_node() {
+async fn flush_failure_stops_the_node() {
     let (store, disk) = (MemoryStore::new(Membership::of_voters([NodeId(1)])), Disk::default());
     let node = start(&store, &disk).await.unwrap();
     within(node.propose("kept")).await.unwrap();
@@ -173,7 +173,7 @@ impl StateMachine for Buffered {
 }
 
 #[tokio::test]
-async fn reads_snapshots_and_hashes_see_what_is_committed_only_in_flush() {
+async fn flush_precedes_reads_snapshots_and_hashes() {
     for hash_every in [NonZeroU64::MAX, NonZeroU64::MIN] {
         let (open, gate) = std::sync::mpsc::channel();
         let builder =

@@ -71,10 +71,10 @@ impl Transport for Test {
     }
 }
 
-/// The leader's heartbeats came during the pause. One that lay in the inbox, or came out of a socket as soon as the
-/// process went on, counts before the time that has passed does.
+/// The leader's heartbeats arrived during the pause. One that waits in the inbox, or leaves the socket as soon as
+/// the process resumes, is handled before the election timer.
 #[tokio::test]
-async fn a_pause_deposes_no_leader_whose_messages_lie_waiting() {
+async fn paused_follower_handles_queued_heartbeats_before_its_timeout() {
     let test = Arc::new(Test::default());
     let node = test.lead(Node::builder(NodeId(2)).election_timeout(ELECTION)).await;
     test.heartbeat(1);

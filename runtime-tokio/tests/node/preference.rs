@@ -18,7 +18,7 @@ async fn until_leads(cluster: &Cluster, id: NodeId) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_preferred_node_takes_over_and_waits_longer_the_next_time() {
+async fn preferred_node_takes_over_with_backoff() {
     let began = Instant::now();
     let cluster = start([0, 0, 1]).await;
     until_leads(&cluster, NodeId(3)).await;
@@ -32,7 +32,7 @@ async fn the_preferred_node_takes_over_and_waits_longer_the_next_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_equal_preference_moves_nothing() {
+async fn equal_preferences_cause_no_transfer() {
     let cluster = start([7, 7, 7]).await;
     let leader = cluster.leader().await;
     sleep(ELECTION * 14).await;

@@ -139,9 +139,9 @@ async fn follower(test: &Arc<Test>) -> Node<Words> {
 
 const SLEEP: Body = Body::Heartbeat { commit: Index(1), round: 1, quiesce: true };
 
-/// This is one task, so the driver finds both at once.
+/// The test does not yield between the two events, so the driver receives them together.
 #[tokio::test]
-async fn an_old_word_of_sleep_is_not_taken_for_touch_with_a_leader_that_is_gone() {
+async fn queued_quiesce_heartbeat_does_not_mask_a_lost_leader() {
     let test = Arc::new(Test::default());
     let node = follower(&test).await;
     test.say(SLEEP);
@@ -150,9 +150,9 @@ async fn an_old_word_of_sleep_is_not_taken_for_touch_with_a_leader_that_is_gone(
     drop(node);
 }
 
-/// As of one that was started anew so fast that its new connection took the place of the old one, and that didn't open the group.
+/// The leader may have restarted without opening the group, so quickly that its new connection replaced the old.
 #[tokio::test]
-async fn a_leader_that_was_lost_and_is_back_at_once_is_asked_whether_it_leads() {
+async fn reconnected_leader_wakes_a_quiescent_follower() {
     let test = Arc::new(Test::default());
     let node = follower(&test).await;
     test.say(SLEEP);
@@ -171,9 +171,9 @@ pub(crate) async fn start(id: NodeId, transport: Arc<dyn Transport>) -> Node<Wor
     builder.start(Words::default()).await.unwrap()
 }
 
-/// No transport loses who has never been there.
+/// The transport never reports the loss of a peer that was never connected.
 #[tokio::test(start_paused = true)]
-async fn who_is_not_there_keeps_nobody_awake() {
+async fn absent_member_does_not_prevent_quiescence() {
     let network = MemoryNetwork::new();
     let mut nodes = Vec::new();
     for id in [NodeId(1), NodeId(2)] {
@@ -235,7 +235,7 @@ impl Inbound for Ears {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_heard_is_in_touch_whatever_the_transport_says() {
+async fn quiesces_without_reachability_reports() {
     let network = MemoryNetwork::new();
     let mut nodes = Vec::new();
     for id in IDS {

@@ -68,7 +68,7 @@ fn bytes(dir: &Path) -> u64 {
 }
 
 #[tokio::test]
-async fn the_ring_stays_within_its_bound_and_each_segment_says_what_it_is() {
+async fn ring_stays_within_its_limit_and_segments_have_headers() {
     let dir = tempdir().unwrap();
     let node = start(alone(), Recording::to_dir(dir.path()).max_bytes(100_000)).await;
     fill(&node, |status| status.bytes > 500_000).await;
@@ -87,7 +87,7 @@ async fn the_ring_stays_within_its_bound_and_each_segment_says_what_it_is() {
 }
 
 #[tokio::test]
-async fn another_life_goes_on_in_the_same_ring_and_nobody_else_does_meanwhile() {
+async fn restart_continues_the_ring_and_other_nodes_are_locked_out() {
     let (dir, store) = (tempdir().unwrap(), alone());
     let recording = || Recording::to_dir(dir.path());
     let first = start(store.clone(), recording()).await;
@@ -119,7 +119,7 @@ async fn each_group_has_a_directory_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_copy_is_made_on_request_while_the_node_runs() {
+async fn dumps_the_recording_while_the_node_runs() {
     let dir = tempdir().unwrap();
     let node = start(alone(), Recording::to_dir(dir.path()).max_bytes(100_000)).await;
     fill(&node, |status| status.segments >= 3).await;
@@ -145,7 +145,7 @@ async fn a_copy_is_made_on_request_while_the_node_runs() {
 }
 
 #[tokio::test]
-async fn an_end_that_should_not_be_is_kept_and_not_many_of_them() {
+async fn keeps_the_last_four_recordings_of_failures() {
     let (dir, store) = (tempdir().unwrap(), alone());
     let recording = || Recording::to_dir(dir.path());
     start(store.clone(), recording()).await.shutdown().await;
@@ -172,7 +172,7 @@ async fn an_end_that_should_not_be_is_kept_and_not_many_of_them() {
 }
 
 #[tokio::test]
-async fn no_payload_is_left_in_the_files_if_they_are_left_out() {
+async fn payloads_can_be_left_out() {
     for (payloads, there) in [(Payloads::Kept, true), (Payloads::LeftOut, false)] {
         let dir = tempdir().unwrap();
         // With the actions as well: they have payloads, too.
@@ -194,9 +194,8 @@ async fn no_payload_is_left_in_the_files_if_they_are_left_out() {
     }
 }
 
-/// Nobody records into what isn't there to be recorded into.
 #[tokio::test]
-async fn a_directory_that_cannot_be_made_is_said_and_the_node_goes_on() {
+async fn unusable_directory_ends_the_recording_but_not_the_node() {
     let dir = tempdir().unwrap();
     let file = dir.path().join("file");
     fs::write(&file, "precious").unwrap();

@@ -31,9 +31,9 @@ async fn texts(node: &Replica) -> Vec<String> {
     within(node.read(|sessions| sessions.machine().texts())).await.unwrap()
 }
 
-/// X1. Clients on each of three nodes; answers are lost, requests repeated, and the leader cut off in the midst of it.
+/// X1. Clients run on all three nodes while answers are lost, requests are duplicated and the leader is isolated.
 #[tokio::test(start_paused = true)]
-async fn every_command_is_applied_once_though_answers_are_lost() {
+async fn commands_apply_once_despite_lost_answers() {
     const CALLERS: u64 = 4;
     const EACH: u64 = 12;
     let (network, ids) = (MemoryNetwork::new(), [1, 2, 3].map(NodeId));
@@ -80,9 +80,9 @@ async fn every_command_is_applied_once_though_answers_are_lost() {
     }
 }
 
-/// The table is in the snapshot: a node that starts from one knows what was applied before it.
+/// The snapshot contains the session table.
 #[tokio::test(start_paused = true)]
-async fn a_retry_is_known_after_a_restart_from_a_snapshot() {
+async fn retry_is_deduplicated_after_a_restart_from_a_snapshot() {
     let store = alone();
     let node = start(store.clone(), NodeId(1), None).await;
     let client: Client<Words> = Client::new(node.clone());
@@ -105,9 +105,9 @@ async fn a_retry_is_known_after_a_restart_from_a_snapshot() {
     assert!(matches!(stopped, Err(SessionError::Refused(_))), "{stopped:?}");
 }
 
-/// Replies are those of the machine within, typed; one that can't be read says that the command was applied.
+/// The client decodes replies with the inner state machine's reply type.
 #[tokio::test(start_paused = true)]
-async fn a_reply_that_cannot_be_read_says_that_it_happened() {
+async fn undecodable_reply_is_reported_as_applied() {
     let node = start(alone(), NodeId(1), None).await;
     let client: Client<Words> = Client::new(node.clone());
     let unreadable = within(client.propose("unreadable")).await;

@@ -35,7 +35,7 @@ async fn takes_proposals_and_serves_reads() {
 }
 
 #[tokio::test]
-async fn a_quiet_store_is_settled_once_after_its_last_commit() {
+async fn idle_store_is_settled_once_after_its_last_commit() {
     let store = alone();
     let node = start_alone(&store).await;
     node.propose("a").await.unwrap();
@@ -66,7 +66,7 @@ async fn keeps_its_data_across_restarts() {
 }
 
 #[tokio::test]
-async fn says_why_it_cannot_start() {
+async fn start_errors_name_their_cause() {
     let start = |store: MemoryStore| Node::builder(NodeId(1)).store(store).start(Words::default());
     let three = MemoryStore::new(Membership::of_voters([1, 2, 3].map(NodeId)));
     assert!(matches!(start(three).await, Err(StartError::NoTransport { members: 3 })));
@@ -82,9 +82,8 @@ async fn says_why_it_cannot_start() {
     assert_eq!(start(broken).await.unwrap_err().to_string(), "the store can't be opened: bad sector");
 }
 
-/// What a file may not say its program may not say either.
 #[tokio::test]
-async fn settings_of_the_builder_are_held_to_the_same_rules_as_those_of_a_file() {
+async fn builder_validates_settings_like_a_config_file() {
     let (node, ms) = (|| Node::<Words>::builder(NodeId(1)), Duration::from_millis);
     let of = NodeConfig::default;
     for (builder, config) in [
@@ -101,7 +100,7 @@ async fn settings_of_the_builder_are_held_to_the_same_rules_as_those_of_a_file()
 }
 
 #[test]
-fn wants_a_runtime() {
+fn start_fails_outside_a_runtime() {
     let mut start = Box::pin(Node::builder(NodeId(1)).store(alone()).start(Words::default()));
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     let polled = start.as_mut().poll(&mut context);
@@ -121,7 +120,7 @@ async fn stops_when_the_last_handle_is_dropped() {
 }
 
 #[tokio::test]
-async fn a_shutdown_lets_what_is_under_way_end_and_takes_nothing_new() {
+async fn shutdown_drains_pending_proposals_and_rejects_new_ones() {
     let store = alone();
     store.set_commit_time(Duration::from_millis(50));
     let node = start_alone_with(&store, |builder| builder.shutdown_timeout(Duration::from_secs(30))).await;
@@ -137,9 +136,9 @@ async fn a_shutdown_lets_what_is_under_way_end_and_takes_nothing_new() {
     assert_eq!(words, 21, "the leader's first entry, and twenty commands");
 }
 
-/// What comes while a leader's store is at work gathers, and is not taken up before it is done: unless there is no later.
+/// The proposal is held for the next batch while the leader's store is busy.
 #[tokio::test]
-async fn a_shutdown_lets_what_has_gathered_end_as_well() {
+async fn shutdown_drains_held_proposals() {
     let store = alone();
     store.set_commit_time(Duration::from_millis(300));
     let node = start_alone_with(&store, |builder| builder.shutdown_timeout(LONG)).await;
@@ -150,7 +149,7 @@ async fn a_shutdown_lets_what_has_gathered_end_as_well() {
 }
 
 #[tokio::test]
-async fn a_shutdown_that_cannot_wait_longer_says_unknown() {
+async fn shutdown_timeout_leaves_outcomes_unknown() {
     let store = alone();
     let node = start_alone_with(&store, |builder| builder.shutdown_timeout(Duration::from_millis(20))).await;
     node.propose("before").await.unwrap();
@@ -168,7 +167,7 @@ async fn a_shutdown_that_cannot_wait_longer_says_unknown() {
 }
 
 #[tokio::test]
-async fn a_proposer_may_give_up() {
+async fn cancelled_proposals_are_still_applied() {
     let store = alone();
     let node = start_alone(&store).await;
     node.propose("first").await.unwrap();
@@ -184,7 +183,7 @@ async fn a_proposer_may_give_up() {
 }
 
 #[tokio::test]
-async fn a_panicking_read_is_its_callers_alone() {
+async fn panic_in_a_read_fails_only_that_read() {
     let node = start_alone(&alone()).await;
     let panicked = node.read(|_| panic!("oh {}", "no")).await;
     assert_eq!(panicked, Err::<(), _>(ReadError::Panicked { message: "oh no".to_owned() }));
@@ -192,7 +191,7 @@ async fn a_panicking_read_is_its_callers_alone() {
 }
 
 #[tokio::test]
-async fn what_is_too_big_is_refused_alone() {
+async fn oversized_proposal_does_not_fail_its_batch() {
     let limit = |config: &mut quorate_core::Config| config.max_uncommitted_bytes = 1000;
     let node = start_alone_with(&alone(), |builder| builder.config(limit)).await;
     let big = node.propose("x".repeat(2000));
@@ -202,9 +201,9 @@ async fn what_is_too_big_is_refused_alone() {
     assert_eq!(big, Err(ProposeError::TooBig { bytes: 2005, bound: 1000 }));
 }
 
-/// It keeps its vote back for as long as it may have promised to.
+/// A restarted node withholds its vote while a lease that it granted may be valid.
 #[tokio::test]
-async fn a_restart_with_leases_is_no_reason_for_a_warning() {
+async fn restart_with_leases_logs_no_warning() {
     let (warnings, store) = (warnings(), alone());
     for word in ["one", "two"] {
         let builder = Node::builder(NodeId(1)).election_timeout(ELECTION).lease_reads(true);
@@ -217,7 +216,7 @@ async fn a_restart_with_leases_is_no_reason_for_a_warning() {
 }
 
 #[tokio::test]
-async fn groups_live_side_by_side_in_one_store() {
+async fn two_nodes_run_different_groups_of_one_store() {
     let ours = Membership::of_voters([NodeId(1)]);
     let store = MemoryStore::new(ours.clone()).with_group(GroupId(7), ours);
     let start = |group| Node::builder(NodeId(1)).group(group).store(store.clone()).start(Words::default());

@@ -94,7 +94,7 @@ async fn applied(node: &Node<Words>) -> (usize, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_stays_short_however_much_is_written_and_a_restart_begins_at_the_snapshot() {
+async fn snapshots_bound_the_log_and_shorten_restarts() {
     let store = alone();
     let builder = || Node::builder(NodeId(1)).store(store.clone()).snapshots(often());
     let node = builder().start(Words::default()).await.unwrap();
@@ -120,7 +120,7 @@ async fn the_log_stays_short_however_much_is_written_and_a_restart_begins_at_the
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn by_bytes_as_well_and_never_when_switched_off() {
+async fn snapshots_trigger_by_size_and_can_be_disabled() {
     let store = alone();
     let bytes = SnapshotPolicy { entries: u64::MAX, bytes: 50_000, keep_bytes: 5_000, ..often() };
     let node = start_alone_with(&store, |builder| builder.snapshots(bytes)).await;
@@ -137,7 +137,7 @@ async fn by_bytes_as_well_and_never_when_switched_off() {
 }
 
 #[tokio::test]
-async fn one_can_be_asked_for_and_says_where_it_is() {
+async fn manual_snapshot_returns_its_log_position() {
     let store = alone();
     let node = start_alone(&store).await;
     propose(&node, 0..3).await;
@@ -154,7 +154,7 @@ async fn one_can_be_asked_for_and_says_where_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_was_away_gets_a_snapshot_while_writes_go_on() {
+async fn lagging_follower_installs_a_snapshot_during_writes() {
     let mut cluster = cluster(&small_chunks()).await;
     let left = cluster.others(cluster.leader().await)[0];
     let leader = leave_behind(&cluster, left, 0..400).await;
@@ -259,7 +259,7 @@ impl AsyncWrite for Short {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_that_is_cut_short_again_and_again_goes_on_where_it_was() {
+async fn interrupted_transfer_resumes() {
     let mut cluster = Cluster::of(3);
     let (breaks, opened) = (Arc::new(AtomicI64::new(5)), Arc::new(AtomicU64::new(0)));
     for id in cluster.ids() {
@@ -283,7 +283,7 @@ async fn a_transfer_that_is_cut_short_again_and_again_goes_on_where_it_was() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_transfer_holds_up_nobody_and_deposes_nobody() {
+async fn slow_transfer_blocks_no_writes_and_causes_no_election() {
     let slow = SnapshotLimits { receive_rate: NonZeroU64::new(200_000), ..small_chunks() };
     let mut cluster = cluster(&slow).await;
     let left = cluster.others(cluster.leader().await)[0];
@@ -312,7 +312,7 @@ async fn a_slow_transfer_holds_up_nobody_and_deposes_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_goes_in_the_middle_leaves_the_rest_to_the_next() {
+async fn next_leader_completes_an_interrupted_transfer() {
     let slow = SnapshotLimits { receive_rate: NonZeroU64::new(100_000), ..small_chunks() };
     let mut cluster = cluster(&slow).await;
     let left = cluster.others(cluster.leader().await)[0];
@@ -357,9 +357,9 @@ async fn another_follower_sends_its_snapshot_for_the_leader() {
     cluster.shutdown().await;
 }
 
-/// The leader goes on, and takes another snapshot, while an earlier one than its own is on its way: what comes after that one stays.
+/// The leader takes a newer snapshot while a follower's older one is in transit, and keeps the entries between.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_goes_on_from_the_snapshot_that_another_follower_has_sent() {
+async fn leader_keeps_the_log_after_a_relayed_snapshot() {
     let limits = SnapshotLimits {
         source: SnapshotSourcing::Always,
         receive_rate: NonZeroU64::new(200_000),
@@ -411,7 +411,7 @@ impl StateMachine for Refuses {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_machine_can_not_take_the_snapshot_stops_and_says_so() {
+async fn failed_restore_of_a_received_snapshot_stops_the_node() {
     let mut cluster = Cluster::of(3);
     for id in [NodeId(1), NodeId(2)] {
         start(&mut cluster, id, &small_chunks()).await;
@@ -439,7 +439,7 @@ async fn a_node_whose_machine_can_not_take_the_snapshot_stops_and_says_so() {
 }
 
 #[tokio::test]
-async fn a_machine_that_takes_none_keeps_its_log_and_says_so_when_asked() {
+async fn machine_without_snapshots_keeps_its_log() {
     let store = alone();
     let node = Node::builder(NodeId(1)).store(store.clone()).snapshots(often()).start(Refuses).await.unwrap();
     propose(&node, 0..300).await;
@@ -485,7 +485,7 @@ impl Frozen for Watched {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_host_takes_one_at_a_time_of_all_its_groups() {
+async fn host_takes_one_snapshot_at_a_time() {
     let host = Host::builder(NodeId(1)).start(MemoryStore::default()).unwrap();
     let gauge = Arc::new(Gauge::default());
     let mut nodes = Vec::new();
@@ -547,9 +547,9 @@ impl StateMachine for Gated {
     }
 }
 
-/// A snapshot may be durable before the core has heard that so much is applied: the log is cut when it has.
+/// A snapshot may be durable before the core learns that its entries are applied. Compaction waits for that.
 #[tokio::test]
-async fn the_log_is_cut_although_the_snapshot_comes_before_the_news_of_what_is_applied() {
+async fn compacts_when_the_snapshot_precedes_the_apply_report() {
     let ((open, gate), (reached, mut at_gate)) = (std::sync::mpsc::channel(), mpsc::unbounded_channel());
     let policy = SnapshotPolicy { keep_entries: 0, keep_bytes: 0, ..SnapshotPolicy::manual() };
     let builder = Node::builder(NodeId(1)).store(alone()).snapshots(policy);
@@ -580,9 +580,9 @@ async fn the_log_is_cut_although_the_snapshot_comes_before_the_news_of_what_is_a
     within(node.shutdown()).await;
 }
 
-/// A store keeps no more than a few, and a state machine may be busy for long.
+/// A store keeps only a few snapshots, and the state machine may be busy for a long time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshots_that_wait_for_the_state_machine_are_not_lost_to_newer_ones() {
+async fn installed_snapshots_outlast_newer_ones_until_restored() {
     let mut cluster = cluster(&small_chunks()).await;
     let left = cluster.others(cluster.leader().await)[0];
     let status = async |id| within(cluster.node(id).status()).await.unwrap().raft;
@@ -605,9 +605,9 @@ async fn snapshots_that_wait_for_the_state_machine_are_not_lost_to_newer_ones() 
     cluster.shutdown().await;
 }
 
-/// A leader's snapshot takes the place of the log at once, and that of the state only when it is durable.
+/// A received snapshot replaces the log at once, but the state only when it is durable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn between_a_leaders_snapshot_and_its_state_none_is_taken() {
+async fn takes_no_snapshot_while_an_install_is_pending() {
     let mut cluster = cluster(&small_chunks()).await;
     let left = cluster.others(cluster.leader().await)[0];
     let before = within(cluster.node(left).status()).await.unwrap().raft.last.index;
@@ -647,7 +647,7 @@ async fn transfer_seconds(max_speedup: u32, store_ms: u64) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_transfer_exceeds_its_rate_only_if_allowed_and_while_proposals_stay_fast() {
+async fn transfer_speeds_up_only_if_allowed_and_proposals_stay_fast() {
     let (fixed, fast, slowed) =
         (transfer_seconds(1, 1).await, transfer_seconds(16, 1).await, transfer_seconds(16, 10).await);
     assert!(fixed >= 14 && fast <= 4 && slowed >= 14, "{fixed} s, {fast} s, {slowed} s");

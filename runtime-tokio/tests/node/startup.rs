@@ -36,7 +36,7 @@ async fn given_up<T>(start: impl Future<Output = T>, polls: usize, patience: Dur
 const PATIENCE: [Duration; 2] = [Duration::ZERO, Duration::from_millis(100)];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_start_that_is_given_up_lets_go_of_the_store_and_the_transport() {
+async fn cancelled_start_releases_the_store_and_the_transport() {
     let store = alone();
     for patience in PATIENCE {
         for polls in 0.. {
@@ -57,7 +57,7 @@ async fn a_start_that_is_given_up_lets_go_of_the_store_and_the_transport() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_whose_start_is_given_up_can_be_started_again_and_holds_nothing() {
+async fn cancelled_group_start_leaks_nothing_and_can_be_retried() {
     let group = GroupId(1);
     for patience in PATIENCE {
         for polls in 0.. {
@@ -84,7 +84,7 @@ async fn a_group_whose_start_is_given_up_can_be_started_again_and_holds_nothing(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_that_is_being_opened_does_not_hold_up_a_shutdown() {
+async fn opening_group_does_not_block_shutdown() {
     let (held, group) = (Arc::new(()), GroupId(1));
     let slow = Faulty::slow(MemoryStore::default(), OPENS_IN, &held);
     let host = Host::builder(ONE).start(slow).unwrap();
@@ -102,7 +102,7 @@ async fn a_group_that_is_being_opened_does_not_hold_up_a_shutdown() {
 }
 
 #[tokio::test]
-async fn a_node_that_never_began_is_not_said_to_have_stopped() {
+async fn failed_start_logs_no_error() {
     let logged = warnings();
     let store = MemoryStore::new(Membership::of_voters([1, 2].map(NodeId)));
     let start = within(Node::builder(ONE).store(store).start(Words::default())).await.map(|_| ());

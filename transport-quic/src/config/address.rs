@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_reaches_its_own_family_and_an_open_one_both() {
+    fn only_a_dual_stack_socket_reaches_both_families() {
         let at = |text: &str| text.parse::<SocketAddr>().unwrap();
         let all = vec![at("192.0.2.1:1"), at("[2001:db8::1]:1")];
         assert_eq!(reachable(all.clone(), at("127.0.0.1:9")), all[..1]);

@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_to_the_limit_and_start_again() {
+    fn backoff_doubles_to_the_limit_and_resets() {
         let limits = Limits::default();
         let mut backoff = Backoff::new(&limits);
         let mut most = limits.backoff_min;

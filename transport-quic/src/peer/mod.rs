@@ -408,7 +408,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_two_connections_dialled_at_once_both_keep_the_one_of_the_lower_id() {
+    fn simultaneous_dials_keep_the_lower_ids_connection() {
         let (a, b, tie) = (NodeId(1), NodeId(2), Duration::from_secs(2));
         let current = |dialled_by| Current { dialled_by, age: Duration::from_millis(3), closed: false };
         // Each node sees its own connection first, then the other's.

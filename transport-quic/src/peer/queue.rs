@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn one_message_longer_than_the_limit_goes_alone() {
+    fn empty_queue_accepts_one_oversized_message() {
         let queue = Queue::new(QueueLimit { messages: 100, bytes: 3000 }, Overflow::Newest);
         assert_eq!(queue.push(GroupId(1), append(1, 50_000)), 0);
         assert_eq!(queue.push(GroupId(1), append(2, 1)), 1);

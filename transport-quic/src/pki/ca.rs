@@ -236,7 +236,7 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId(0xabc);
 
     #[test]
-    fn what_is_saved_is_loaded_and_keys_are_for_their_owner_only() {
+    fn saved_files_load_and_keys_are_private() {
         let dir = tempfile::tempdir().unwrap();
         let ca = Ca::generate(CLUSTER).unwrap();
         assert!(!Ca::is_in(dir.path()));

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_says_cluster_and_node_and_has_one_spelling() {
+    fn node_names_round_trip_and_are_canonical() {
         let (cluster, node) = (ClusterId(0xc0ffee), NodeId(u64::MAX));
         let name = node_name(cluster, node);
         assert_eq!(name, "node-18446744073709551615.0000000000c0ffee.quorate.internal");
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_id_reads_back_what_it_writes() {
+    fn cluster_id_parses_only_at_full_length() {
         assert_eq!("00000000deadbeef".parse(), Ok(ClusterId(0xdead_beef)));
         assert_eq!("deadbeef".parse::<ClusterId>(), Err(NameError::Cluster("deadbeef".into())));
     }

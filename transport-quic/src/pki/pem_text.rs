@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_is_commented_out_stays_so() {
+    fn commented_out_blocks_are_ignored() {
         for prefix in ["# ", "  "] {
             let comment: String = ONE.lines().map(|line| format!("{prefix}{line}\n")).collect();
             let pem = normalize(format!("{comment}{ONE}").as_bytes());

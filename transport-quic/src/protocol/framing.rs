@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_no_peer_would_take_is_left_out() {
+    fn packer_skips_an_oversized_message() {
         let mut packer = Packer::default();
         assert!(!packer.push(GroupId(1), &append(wire::MAX_FRAME)));
         assert!(packer.pieces().is_empty());
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn a_buffer_that_a_big_frame_has_grown_is_given_back() {
+    fn parser_shrinks_its_buffer_after_a_large_frame() {
         let mut parser = Parser::new(wire::MAX_FRAME);
         parser.push(&packed(&[append(8 << 20)]));
         assert!(parser.next().unwrap().is_some());

@@ -101,7 +101,7 @@ mod tests {
     const MAX_WAIT: Duration = Duration::from_millis(10);
 
     #[tokio::test(start_paused = true)]
-    async fn one_group_leaves_some_to_the_others() {
+    async fn one_group_cannot_take_all_slots() {
         let limiter = ConcurrencyLimiter::new(16, 4);
         let (stuck, other) = (GroupId(1), GroupId(2));
         let mut taken = Vec::new();

@@ -14,7 +14,7 @@ fn only(nodes: &[u64]) -> Option<BTreeSet<NodeId>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_not_on_the_list_is_refused_and_told() {
+async fn refuses_a_peer_that_is_not_on_the_allow_list() {
     let cluster = Cluster::of(3);
     let a = cluster.start_with(1, |options| options.allow = only(&[2]));
     let (b, c) = (cluster.start(2), cluster.start(3));
@@ -36,7 +36,7 @@ async fn whoever_is_not_on_the_list_is_refused_and_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_taken_off_the_list_is_cut_off() {
+async fn removal_from_the_allow_list_closes_the_connection() {
     let cluster = Cluster::of(3);
     // Nobody waits for the next look.
     let a = cluster.start_with(1, |options| options.limits.recheck = Duration::from_secs(3600));
@@ -62,7 +62,7 @@ async fn whoever_is_taken_off_the_list_is_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_let_in_at_last_knows_it_before_a_word_is_said() {
+async fn peer_learns_of_its_admission_without_a_message() {
     let cluster = Cluster::of(2);
     let (a, b) = (cluster.start_with(1, |options| options.allow = only(&[])), cluster.start(2));
     eventually("it is refused, and knows why", || b.peer(a.id).disallows).await;

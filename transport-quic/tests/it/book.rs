@@ -29,7 +29,7 @@ fn address_in_use(from: &Node, to: NodeId) -> Option<SocketAddr> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_has_moved_is_dialled_where_it_is_now() {
+async fn reconnects_to_a_peer_at_its_new_address() {
     let cluster = Cluster::of(2);
     let elsewhere = free_addresses(3);
     let a = cluster.start(1);
@@ -61,7 +61,7 @@ async fn a_peer_that_has_moved_is_dialled_where_it_is_now() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn peers_are_added_and_taken_off() {
+async fn peers_can_be_added_and_removed() {
     let cluster = Cluster::of(2);
     let b_at = cluster.addresses[1].1;
     let (a, b) = (quiet(&cluster, 1, cluster.addresses[0].1), quiet(&cluster, 2, b_at));
@@ -88,7 +88,7 @@ async fn peers_are_added_and_taken_off() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn there_is_room_for_those_who_come_and_not_for_those_who_have_gone() {
+async fn full_peer_table_evicts_disconnected_unlisted_peers() {
     let cluster = Cluster::of(6);
     let mut options = cluster.options(1);
     options.peers.truncate(2);
@@ -110,7 +110,7 @@ async fn there_is_room_for_those_who_come_and_not_for_those_who_have_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_systems_names_work() {
+async fn resolves_names_with_the_system_resolver() {
     let cluster = Cluster::of(2);
     let b = quiet(&cluster, 2, cluster.addresses[1].1);
     let a = quiet(&cluster, 1, cluster.addresses[0].1);
@@ -120,7 +120,7 @@ async fn the_systems_names_work() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_is_looked_up_each_time_and_all_its_addresses_are_tried() {
+async fn resolves_on_every_dial_and_tries_all_addresses() {
     let cluster = Cluster::of(2);
     let places = free_addresses(4);
     let means = Arc::new(Mutex::new(Vec::new()));
@@ -168,7 +168,7 @@ async fn a_name_is_looked_up_each_time_and_all_its_addresses_are_tried() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_that_is_not_answered_keeps_nothing_else_from_being_tried() {
+async fn hanging_lookup_does_not_block_other_addresses() {
     let cluster = Cluster::of(2);
     let b = quiet(&cluster, 2, cluster.addresses[1].1);
     let at = b.address();
@@ -189,7 +189,7 @@ async fn a_name_that_is_not_answered_keeps_nothing_else_from_being_tried() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_address_of_no_use_is_told() {
+async fn logs_unusable_addresses() {
     let cluster = Cluster::of(2);
     let a = quiet(&cluster, 1, cluster.addresses[0].1);
     for (address, why) in [
@@ -272,7 +272,7 @@ async fn one_socket_serves_both_families() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_that_make_no_sense_are_refused() {
+async fn bind_rejects_invalid_limits() {
     let cluster = Cluster::of(1);
     let mut options = cluster.options(1);
     options.limits.keep_alive = options.limits.idle_timeout;

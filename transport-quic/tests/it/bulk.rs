@@ -46,7 +46,7 @@ async fn fill(stream: &mut BoxStream) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_written_arrives_whole_both_ways_and_ends() {
+async fn stream_carries_data_both_ways_and_ends_cleanly() {
     let (a, b) = pair(|_| {}).await;
     for (from, to) in [(&a, &b), (&b, &a)] {
         let (mut here, mut there) = open(from, to).await;
@@ -73,7 +73,7 @@ async fn what_is_written_arrives_whole_both_ways_and_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_that_nobody_reads_hold_up_their_writers_and_nobody_else() {
+async fn unread_streams_block_only_their_writers() {
     let (a, b) = pair(|limits| limits.bulk_streams = 3).await;
     let mut filling = Vec::new();
     // Each side opens as many streams as it may, and all are filled in both directions at once.
@@ -119,9 +119,9 @@ async fn streams_that_nobody_reads_hold_up_their_writers_and_nobody_else() {
     assert!(again.is_ok());
 }
 
-/// On one thread, nothing is sent before all of it has been handed over.
+/// On one thread, nothing is sent until the stream's data and the append are both queued.
 #[tokio::test]
-async fn all_else_overtakes_what_is_long() {
+async fn appends_overtake_bulk_data() {
     const LONG: usize = 32 << 20;
     const ENTRY: usize = 16 << 20;
     let (a, b) = pair(|limits| limits.stream_window = 64 << 20).await;
@@ -138,7 +138,7 @@ async fn all_else_overtakes_what_is_long() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_that_take_their_time_leave_streams_for_what_is_long() {
+async fn slow_requests_do_not_starve_bulk_streams() {
     let (a, b) = pair(|limits| {
         limits.forwards = 2;
         limits.forward_timeout = Duration::from_secs(20);
@@ -155,7 +155,7 @@ async fn requests_that_take_their_time_leave_streams_for_what_is_long() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_keeps_no_count_is_refused() {
+async fn resets_streams_beyond_the_limit() {
     let cluster = Cluster::of(1);
     let a = cluster.start_with(1, |options| options.limits.bulk_streams = 2);
     let issued = cluster.ca.issue(NodeId(3)).unwrap();
@@ -180,7 +180,7 @@ async fn a_peer_that_keeps_no_count_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_that_is_dropped_is_seen_to_be_broken() {
+async fn dropped_stream_is_an_error_for_the_peer() {
     let (a, b) = pair(|_| {}).await;
     // Its writer is dropped: all that was written may be there, but it is no clean end.
     let (mut here, mut there) = open(&a, &b).await;

@@ -65,7 +65,7 @@ async fn answer(recv: &mut RecvStream) -> (u64, u8, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_does_not_wait_for_those_before_it() {
+async fn responses_do_not_wait_for_earlier_requests() {
     let scene = Scene::set(|_| {}).await;
     let (mut send, mut recv) = scene.open().await;
     let asked =
@@ -79,9 +79,8 @@ async fn an_answer_does_not_wait_for_those_before_it() {
     assert_eq!(scene.node.peer(NodeId(3)).served, 4);
 }
 
-/// Though nobody reads it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_answer_holds_up_no_other() {
+async fn unread_long_response_blocks_no_other() {
     let scene = Scene::that_speaks(b"quorate/4", |_| {}).await;
     let (mut send, mut recv) = scene.connection.open_bi().await.unwrap();
     let asked = [b"qrte\x04\x04".to_vec(), call(WORDY, 1, ASK, b"x"), call(GROUP, 2, ASK, b"abc")].concat();
@@ -102,7 +101,7 @@ async fn a_long_answer_holds_up_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_given_up_makes_room_for_what_comes_after_it() {
+async fn cancelled_request_frees_its_slot() {
     let scene = Scene::set(|limits| limits.forwards = 2).await;
     let (mut send, mut recv) = scene.open().await;
     let asked = [call(SILENT, 0, ASK, b"x"), call(SILENT, 1, ASK, b"x"), call(GROUP, 2, ASK, b"x")].concat();
@@ -115,7 +114,7 @@ async fn what_is_given_up_makes_room_for_what_comes_after_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_that_are_none_are_refused() {
+async fn rejects_malformed_requests() {
     let twice = [call(SILENT, 1, ASK, b"x"), call(SILENT, 1, ASK, b"x")].concat();
     for (bytes, why) in [
         (frame(GROUP, b"12345678"), "a request has no request number"),
@@ -135,7 +134,7 @@ async fn requests_that_are_none_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_that_is_too_long_is_not_waited_for_and_what_follows_it_is_heard() {
+async fn skips_an_oversized_response_and_reads_the_next() {
     const LONG: usize = 3_000_000;
     let scene = Scene::set(|limits| {
         limits.answer_bytes = 50_000;

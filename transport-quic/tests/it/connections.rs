@@ -43,7 +43,7 @@ impl Killable {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_peer_is_connected_again_when_it_is_back() {
+async fn reconnects_to_a_restarted_peer() {
     let cluster = Cluster::of(2);
     for (stays, restarts) in [(1, 2), (2, 1)] {
         let stays = cluster.start(stays);
@@ -58,7 +58,7 @@ async fn a_killed_peer_is_connected_again_when_it_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_peer_tells_that_the_old_connection_is_gone() {
+async fn restarted_peer_resets_the_old_connection() {
     let cluster = Cluster::of(2);
     // The one that is restarted knows no address: it cannot dial, so only its reset can help before the timeout.
     let mut deaf = deaf(&cluster, 2);
@@ -88,7 +88,7 @@ fn deaf(cluster: &Cluster, id: u64) -> Options {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_node_is_told_when_touch_is_made_and_when_it_is_lost() {
+async fn reports_reachable_and_unreachable_peers() {
     let cluster = Cluster::of(2);
     let a = Node::start(&deaf(&cluster, 1));
     for (round, mut told) in [(1, vec![]), (2, vec![Made(NodeId(2)), Lost(NodeId(2))])] {
@@ -107,7 +107,7 @@ async fn the_node_is_told_when_touch_is_made_and_when_it_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn that_a_connection_was_replaced_is_told_as_lost_and_made_again() {
+async fn replaced_connection_is_reported_as_lost_and_restored() {
     let cluster = Cluster::of(2);
     // The old connection is still thought to be alive when the new one comes: nothing is said on it that a peer which was
     // restarted would answer with a reset, nor is it waited for.
@@ -137,7 +137,7 @@ async fn that_a_connection_was_replaced_is_told_as_lost_and_made_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_that_dial_at_once_end_with_one_connection() {
+async fn simultaneous_dials_leave_one_connection() {
     for _ in 0..5 {
         let (a, b) = pair(|_| {}).await;
         let connections = (a.peer(b.id).connections, b.peer(a.id).connections);
@@ -153,7 +153,7 @@ async fn two_that_dial_at_once_end_with_one_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_stops_says_so_and_its_port_is_free_again() {
+async fn shutdown_notifies_the_peer_and_frees_the_port() {
     let (a, b) = pair(|_| {}).await;
     let address = b.address();
     within("it stops", b.transport.shutdown()).await;
@@ -170,7 +170,7 @@ async fn a_peer_that_stops_says_so_and_its_port_is_free_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_peer_is_given_up() {
+async fn idle_timeout_disconnects_a_silent_peer() {
     let cluster = Cluster::of(2);
     let mut options = cluster.options(1);
     options.limits.idle_timeout = Duration::from_millis(800);
@@ -189,7 +189,7 @@ async fn a_silent_peer_is_given_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_that_has_ended_is_noticed_by_its_closed_port() {
+async fn closed_port_reveals_an_ended_process() {
     let cluster = Cluster::of(2);
     let mut options = cluster.options(1);
     // Nothing else can tell.
@@ -242,7 +242,7 @@ async fn a_request_to_an_ended_process_fails_without_a_timeout() {
     eventually("its end is reported", || *a.inbox.ended.lock().unwrap() == [NodeId(2)]).await;
 }
 
-/// The port is bound again before a periodic probe is due, so only the error of the connection's own packet tells.
+/// The port is bound again before a periodic probe is due, so only the error for the connection's own packet remains.
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_bounced_packet_reveals_an_ended_process() {
@@ -256,7 +256,7 @@ async fn one_bounced_packet_reveals_an_ended_process() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stale_entry_for_the_listen_port_does_not_keep_nodes_apart() {
+async fn connects_despite_a_stale_nat_entry() {
     let cluster = Cluster::of(2);
     let b = Node::start(&deaf(&cluster, 2));
     let mut options = cluster.options(1);
@@ -267,7 +267,7 @@ async fn a_stale_entry_for_the_listen_port_does_not_keep_nodes_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stale_entry_for_the_listen_port_does_not_fail_calls() {
+async fn calls_succeed_despite_a_stale_nat_entry() {
     let credentials = Credentials::from_secrets(&[Secret::generate().unwrap()]).unwrap();
     let [a, b] = [(); 2].map(|()| PeerPort::bind("127.0.0.1:0".parse().unwrap(), &credentials).unwrap());
     b.serve(Arc::new(|request| Box::pin(async move { request })));
@@ -312,7 +312,7 @@ async fn small_socket_buffers_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_port_on_which_nobody_is_known_to_listen_says_nothing_of_who_dials_from_it() {
+async fn does_not_probe_an_unlisted_source_address() {
     let cluster = Cluster::of(2);
     let a = Node::start(&deaf(&cluster, 1));
     let b = Killable::start(&cluster.options(2));
@@ -324,7 +324,7 @@ async fn a_port_on_which_nobody_is_known_to_listen_says_nothing_of_who_dials_fro
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quiet_connection_is_kept() {
+async fn keep_alives_preserve_an_idle_connection() {
     let (a, b) = pair(|limits| limits.keep_alive = Duration::from_millis(80)).await;
     let connections = (a.peer(b.id).connections, b.peer(a.id).connections);
     // Without keep-alives, the idle timeout would close the connection meanwhile.

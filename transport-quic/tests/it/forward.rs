@@ -9,7 +9,7 @@ use quorate_runtime_tokio::{ForwardError, Transport as _};
 use crate::common::{BUSY, Cluster, GROUP, REFUSING, SILENT, UNSURE, WORDY, eventually, met, pair, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_is_answered_on_either_side() {
+async fn forwards_requests_in_both_directions() {
     let (a, b) = pair(|_| {}).await;
     for (from, to) in [(&a, &b), (&b, &a)] {
         let answer = from.transport.forward(GROUP, to.id, "abc".into()).await;
@@ -39,7 +39,7 @@ async fn many_requests_at_once_are_all_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_and_a_doubt_come_back_as_such() {
+async fn handler_errors_keep_their_kind() {
     let (a, b) = pair(|_| {}).await;
     let refused = a.transport.forward(REFUSING, b.id, "x".into()).await;
     assert_eq!(refused, Err(ForwardError::NotDelivered { to: b.id, why: "not for node 1".into() }));
@@ -50,7 +50,7 @@ async fn a_refusal_and_a_doubt_come_back_as_such() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_never_left_was_not_delivered() {
+async fn unsent_requests_and_streams_are_not_delivered() {
     let cluster = Cluster::of(2);
     let a = cluster.start(1);
     for to in [NodeId(2), NodeId(9)] {
@@ -72,7 +72,7 @@ async fn what_never_left_was_not_delivered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_longer_than_this_node_takes_is_no_fault_of_the_peers() {
+async fn oversized_response_is_not_a_protocol_violation() {
     let cluster = Cluster::of(2);
     let (a, b) = (cluster.start_with(1, |options| options.limits.answer_bytes = 50_000), cluster.start(2));
     met(&[&a, &b]).await;
@@ -88,7 +88,7 @@ async fn an_answer_longer_than_this_node_takes_is_no_fault_of_the_peers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_longer_than_the_peer_takes_is_no_fault_of_this_node() {
+async fn oversized_request_is_not_a_protocol_violation() {
     let cluster = Cluster::of(2);
     let (a, b) = (cluster.start(1), cluster.start_with(2, |options| options.limits.forward_bytes = 50_000));
     met(&[&a, &b]).await;
@@ -124,7 +124,7 @@ async fn an_answer_may_be_longer_than_a_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_answer_in_time_is_unknown() {
+async fn timeout_gives_an_unknown_outcome() {
     let (a, b) = pair(|limits| limits.forward_timeout = Duration::from_millis(700)).await;
     let result = within("it ends", a.transport.forward(SILENT, b.id, "x".into())).await;
     assert!(matches!(result, Err(ForwardError::Unknown { to, .. }) if to == b.id), "{result:?}");
@@ -134,7 +134,7 @@ async fn no_answer_in_time_is_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_ends_with_a_request_in_its_hands_leaves_it_unknown() {
+async fn peer_exit_during_a_request_gives_an_unknown_outcome() {
     let (a, b) = pair(|_| {}).await;
     let asked = tokio::spawn(a.transport.forward(SILENT, b.id, "x".into()));
     eventually("the request arrives", || *b.inbox.requests.borrow() == 1).await;
@@ -144,7 +144,7 @@ async fn a_peer_that_ends_with_a_request_in_its_hands_leaves_it_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn giving_up_halfway_is_no_fault() {
+async fn cancelling_a_partly_sent_request_is_not_a_violation() {
     let (a, b) = pair(|limits| limits.stream_window = 16 << 10).await;
     let connections = b.peer(a.id).connections;
     for _ in 0..20 {
@@ -158,7 +158,7 @@ async fn giving_up_halfway_is_no_fault() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_beyond_those_that_may_wait_for_their_turn_are_refused_as_busy() {
+async fn full_request_queue_fails_as_busy() {
     let (a, b) = pair(|limits| {
         (limits.forwards, limits.forwards_waiting) = (1, 1);
         limits.forward_timeout = Duration::from_secs(3600);
@@ -177,7 +177,7 @@ async fn requests_beyond_those_that_may_wait_for_their_turn_are_refused_as_busy(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_whose_turn_does_not_come_is_refused_as_busy() {
+async fn timeout_in_the_request_queue_fails_as_busy() {
     let (a, b) = pair(|limits| (limits.forwards, limits.forward_timeout) = (1, Duration::from_secs(2))).await;
     let held = tokio::spawn(a.transport.forward(SILENT, b.id, "x".into()));
     eventually("the first request arrives", || *b.inbox.requests.borrow() == 1).await;
@@ -189,7 +189,7 @@ async fn a_request_whose_turn_does_not_come_is_refused_as_busy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_beyond_the_memory_for_them_are_refused_and_not_looked_at() {
+async fn request_beyond_the_memory_budget_fails_as_busy() {
     // Refused when all of it is on its way, and while most of it is still here.
     for window in [4 << 20, 16 << 10] {
         let (a, b) = pair(|limits| {

@@ -67,7 +67,7 @@ fn heartbeat_frame() -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unknown_beginnings_are_refused() {
+async fn rejects_invalid_stream_headers() {
     let scene = Scene::set().await;
     let mut unknown = hello(9, 0);
     unknown.extend(heartbeat_frame());
@@ -79,7 +79,7 @@ async fn unknown_beginnings_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn frames_that_are_none_are_refused() {
+async fn rejects_malformed_frames() {
     let scene = Scene::set().await;
     let cut = [hello(1, 0), heartbeat_frame()].concat();
     scene.refuses(&cut[..cut.len() - 3], true, 6, "3 bytes early").await;
@@ -91,7 +91,7 @@ async fn frames_that_are_none_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_that_are_none_are_refused() {
+async fn rejects_malformed_messages() {
     let scene = Scene::set().await;
     let garbage: Vec<u8> = (0..997_u32).map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes()[0]).collect();
     scene.refuses(&[hello(1, 0), frame(&garbage)].concat(), false, 7, "a message that can't be read").await;
@@ -106,7 +106,7 @@ async fn messages_that_are_none_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_that_are_none_are_refused() {
+async fn rejects_malformed_requests() {
     for (bytes, code, why) in [
         ([hello(1, 0), frame(b"x")].concat(), 4, "kind 0"),
         ([hello(1, 2), frame(b"x"), frame(b"y")].concat(), 6, "follow a forwarded request"),
@@ -125,7 +125,7 @@ async fn requests_that_are_none_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hostile_peer_can_not_flood_the_log() {
+async fn violation_warnings_are_rate_limited() {
     const TIMES: usize = 40;
     let scene = Scene::set().await;
     for _ in 0..TIMES {

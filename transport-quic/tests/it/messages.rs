@@ -91,7 +91,7 @@ async fn heartbeats_pass_an_append_that_is_stuck() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_an_unreachable_peer_does_not_take_is_dropped() {
+async fn drops_excess_and_stale_messages_for_an_unreachable_peer() {
     const COUNT: u64 = 100_000;
     let cluster = Cluster::of(2);
     let mut options = cluster.options(1);
@@ -117,7 +117,7 @@ async fn what_an_unreachable_peer_does_not_take_is_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_to_nobody_is_counted() {
+async fn counts_messages_to_unknown_peers() {
     let cluster = Cluster::of(1);
     let a = cluster.start(1);
     a.transport.send(GROUP, NodeId(9), heartbeat(1));
@@ -125,7 +125,7 @@ async fn a_message_to_nobody_is_counted() {
 }
 
 #[tokio::test]
-async fn one_thread_is_enough() {
+async fn works_on_a_current_thread_runtime() {
     let (a, b) = pair(|_| {}).await;
     let before = b.inbox.all().len();
     for first in 1..=50 {

@@ -51,7 +51,7 @@ async fn another_authority_is_refused_on_both_sides() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_trusts_but_is_not_trusted_is_told() {
+async fn one_sided_trust_is_logged_on_both_sides() {
     let cluster = Cluster::of(2);
     let other = Ca::generate(cluster.id).unwrap();
     let issued = other.issue(NodeId(2)).unwrap();
@@ -141,7 +141,7 @@ async fn a_node_that_is_not_the_one_dialled_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_says_it_is_the_node_itself_is_refused() {
+async fn refuses_a_client_with_the_nodes_own_id() {
     let cluster = Cluster::of(1);
     let a = cluster.start(1);
     let client = raw_client(&cluster.ca, Some(&cluster.ca.issue(NodeId(1)).unwrap()));
@@ -149,7 +149,7 @@ async fn a_client_that_says_it_is_the_node_itself_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_certificate_no_connection() {
+async fn refuses_a_client_without_a_certificate() {
     let cluster = Cluster::of(1);
     let a = cluster.start(1);
     let client = raw_client(&cluster.ca, None);
@@ -157,7 +157,7 @@ async fn no_certificate_no_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_expired_are_refused_on_both_sides_and_do_not_start() {
+async fn expired_certificate_fails_handshakes_and_bind() {
     let cluster = Cluster::of(2);
     let hour = Duration::from_secs(3600);
     let past = SystemTime::now() - 2 * hour..SystemTime::now() - hour;
@@ -207,7 +207,7 @@ async fn a_node_with_the_wrong_identity_does_not_start() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_for_one_side_of_a_connection_only_is_told_at_once() {
+async fn rejects_an_identity_without_both_key_usages() {
     use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 
     let cluster = Cluster::of(2);
@@ -238,13 +238,13 @@ async fn a_certificate_for_one_side_of_a_connection_only_is_told_at_once() {
 }
 
 #[test]
-fn without_a_runtime_it_says_so() {
+fn bind_fails_outside_a_runtime() {
     let cluster = Cluster::of(1);
     assert!(matches!(QuicTransport::bind(cluster.options(1)), Err(BindError::NoRuntime)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_address_in_use_is_told() {
+async fn bind_error_names_the_address_in_use() {
     let cluster = Cluster::of(1);
     let a = cluster.start(1);
     let error = QuicTransport::bind(cluster.options(1)).unwrap_err().to_string();

@@ -24,7 +24,7 @@ fn connections(nodes: &[&Node]) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_authority_is_changed_under_way_and_the_old_one_is_of_no_use_afterwards() {
+async fn rotates_the_authority_online_and_then_refuses_the_old() {
     let cluster = Cluster::of(4);
     let (old, new) = (&cluster.ca, &Ca::generate(cluster.id).unwrap());
     let nodes = [cluster.start(1), cluster.start(2), cluster.start(3)];
@@ -64,7 +64,7 @@ async fn the_authority_is_changed_under_way_and_the_old_one_is_of_no_use_afterwa
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_has_only_an_old_certificate_is_cut_off_when_its_authority_goes() {
+async fn removing_an_authority_disconnects_its_peers() {
     let cluster = Cluster::of(2);
     let (old, new) = (&cluster.ca, &Ca::generate(cluster.id).unwrap());
     // Each of the two dials the other in turn: both ways of checking are used.
@@ -117,7 +117,7 @@ async fn a_certificate_that_expires_ends_its_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_identity_that_is_of_no_use_changes_nothing() {
+async fn invalid_identity_is_rejected_and_changes_nothing() {
     let cluster = Cluster::of(3);
     let (a, b) = (cluster.start(1), cluster.start(2));
     met(&[&a, &b]).await;
@@ -139,7 +139,7 @@ async fn an_identity_that_is_of_no_use_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn files_that_were_replaced_are_read_again() {
+async fn reloads_replaced_certificate_files() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::of(2);
     let files = cluster.ca.issue(NodeId(1)).unwrap().save(dir.path()).unwrap();

@@ -57,7 +57,7 @@ impl Storm {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_connects_without_end_keeps_nobody_else_out() {
+async fn reconnect_storm_does_not_lock_out_other_peers() {
     const HANDSHAKES: usize = 8;
     let cluster = Cluster::of(4);
     let mut options = cluster.options(1);

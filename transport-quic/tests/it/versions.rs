@@ -18,7 +18,7 @@ fn spoken(from: &Node, to: &Node) -> u8 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_newest_version_that_both_know_is_spoken() {
+async fn negotiates_the_newest_common_version() {
     for (old, new) in [(1, 2), (2, 1)] {
         let cluster = Cluster::of(2);
         let (old, new) = (start(&cluster, old, &[1]), start(&cluster, new, KNOWN_TRANSPORT_VERSIONS));
@@ -45,7 +45,7 @@ async fn the_newest_version_that_both_know_is_spoken() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn short_requests_are_answered_whatever_version_is_spoken() {
+async fn forwarding_works_in_every_version() {
     for &version in KNOWN_TRANSPORT_VERSIONS {
         let cluster = Cluster::of(2);
         let (a, b) = (start(&cluster, 1, &[version]), start(&cluster, 2, KNOWN_TRANSPORT_VERSIONS));
@@ -61,7 +61,7 @@ async fn short_requests_are_answered_whatever_version_is_spoken() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_release_is_understood() {
+async fn interoperates_with_the_first_release() {
     let cluster = Cluster::of(1);
     let a = cluster.start(1);
     let client = raw_client(&cluster.ca, Some(&cluster.ca.issue(NodeId(3)).unwrap()));
@@ -80,7 +80,7 @@ async fn the_first_release_is_understood() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_version_in_common_both_say_which_they_know() {
+async fn version_mismatch_is_logged_on_both_sides() {
     let cluster = Cluster::of(2);
     let (a, b) = (start(&cluster, 1, &[1]), start(&cluster, 2, &[2]));
     let said = |by: &Node, of: &Node| {
@@ -99,7 +99,7 @@ async fn without_a_version_in_common_both_say_which_they_know() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_speaks_something_else_is_refused_by_tls() {
+async fn tls_refuses_unknown_alpn_protocols() {
     let cluster = Cluster::of(1);
     let a = start(&cluster, 1, &[2]);
     let issued = cluster.ca.issue(NodeId(3)).unwrap();
@@ -116,7 +116,7 @@ async fn whoever_speaks_something_else_is_refused_by_tls() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_version_that_is_not_known_can_not_be_asked_for() {
+async fn bind_rejects_unknown_versions() {
     let cluster = Cluster::of(1);
     for versions in [vec![], vec![1, 9]] {
         let mut options = cluster.options(1);

@@ -26,7 +26,7 @@ async fn call(address: &str, request: &str, body: &str) -> (u16, String) {
 }
 
 #[tokio::test]
-async fn it_serves_keys_across_a_kill_of_every_node() {
+async fn example_serves_keys_after_all_nodes_are_killed() {
     let site = Site::new(3);
     for status in [204, 409] {
         let mut nodes = [0, 1, 2].map(|node| spawn(&site, node));

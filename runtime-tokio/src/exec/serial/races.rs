@@ -282,7 +282,7 @@ fn an_executor() -> Rig {
 }
 
 #[test]
-fn each_job_is_done_once_and_in_order_though_nobody_sends_any_more() {
+fn runs_each_job_once_in_order_without_lost_wakeups() {
     check(|| {
         let executor = an_executor();
         let senders = executor.send(|_, _| Behavior::Work);
@@ -295,7 +295,7 @@ fn each_job_is_done_once_and_in_order_though_nobody_sends_any_more() {
 }
 
 #[test]
-fn the_worker_is_dropped_once_all_that_was_sent_is_done() {
+fn drops_the_worker_after_the_last_job() {
     check(|| {
         let executor = an_executor();
         let senders = executor.send(|_, _| Behavior::Work);
@@ -306,12 +306,12 @@ fn the_worker_is_dropped_once_all_that_was_sent_is_done() {
 }
 
 #[test]
-fn a_executor_without_a_job_ends_too() {
+fn executor_without_jobs_ends() {
     check(|| assert_eq!(an_executor().end(), []));
 }
 
 #[test]
-fn the_worker_itself_may_let_go_of_the_last_sender() {
+fn worker_may_drop_the_last_sender() {
     check(|| {
         let executor = an_executor();
         let behavior = Behavior::LetGo { _sender: executor.sender.clone() };
@@ -347,17 +347,17 @@ fn ends_early(end: fn() -> Behavior) {
 }
 
 #[test]
-fn nothing_is_done_or_taken_or_kept_once_the_worker_has_broken_off() {
+fn break_drops_queued_jobs_and_rejects_new_ones() {
     check(|| ends_early(|| Behavior::Break));
 }
 
 #[test]
-fn nothing_is_done_or_taken_or_kept_once_the_worker_has_panicked() {
+fn panic_drops_queued_jobs_and_rejects_new_ones() {
     check(|| ends_early(|| Behavior::Panic));
 }
 
 #[test]
-fn rests_once_each_time_that_nothing_comes_for_a_while() {
+fn calls_on_idle_once_per_idle_period() {
     check(|| {
         let executor =
             Rig::new(ThreadUse::Dedicated, Some(Duration::from_secs(1)), false, Threads::default());
@@ -377,7 +377,7 @@ fn rests_once_each_time_that_nothing_comes_for_a_while() {
 }
 
 #[test]
-fn may_end_with_a_rest() {
+fn on_idle_can_end_the_executor() {
     check(|| {
         let executor = Rig::new(ThreadUse::Dedicated, Some(Duration::from_secs(1)), true, Threads::default());
         let senders = executor.send(|_, _| Behavior::Work);
@@ -396,7 +396,7 @@ fn may_end_with_a_rest() {
 }
 
 #[test]
-fn what_is_borrowed_is_given_back_and_borrowed_anew() {
+fn pooled_executor_returns_its_thread_when_idle() {
     check(|| {
         let executor = Rig::borrowed();
         for round in 0..2 {
@@ -418,7 +418,7 @@ fn what_is_borrowed_is_given_back_and_borrowed_anew() {
 }
 
 #[test]
-fn without_threads_to_borrow_all_is_dropped_with_the_executor() {
+fn pooled_executor_without_threads_drops_its_jobs() {
     check(|| {
         let threads = Threads { none: true, ..Threads::default() };
         let executor = Rig::new(ThreadUse::Pooled, None, false, threads);

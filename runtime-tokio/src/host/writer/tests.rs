@@ -27,7 +27,7 @@ fn append(raft: &mut Raft, index: u64) -> Write {
 }
 
 #[test]
-fn a_group_hears_of_a_commit_once_whosever_writes_lie_between_its_own() {
+fn interleaved_writes_yield_one_receipt_per_group() {
     let (alive, _ended) = track_threads();
     let meters = Meters::new(NodeId(1), MetricsLevel::Off);
     let mut writer = Writer::new(MemoryStore::default(), alive, meters.store().clone());

@@ -96,7 +96,7 @@ fn stopped() -> Stopped {
 
 /// Each sender queues a different kind of work and nothing follows, so every kind must wake the driver.
 #[test]
-fn the_driver_hears_of_all_that_is_put_in() {
+fn every_kind_of_work_wakes_the_driver() {
     check(|| {
         let inbox = inbox(99);
         let put = |what: fn(&Inbox<Nothing>)| {
@@ -150,7 +150,7 @@ fn the_driver_hears_of_all_that_is_put_in() {
 
 /// The waker changes when the driver's task moves or its future is recreated.
 #[test]
-fn whoever_polls_last_is_woken() {
+fn wakes_the_latest_waker() {
     check(|| {
         let inbox = inbox(99);
         let early = inbox.clone();
@@ -197,7 +197,7 @@ fn drive(inbox: &Inbox<Nothing>, times: usize) -> usize {
 }
 
 #[test]
-fn each_request_is_taken_up_or_refused_once_also_while_it_closes() {
+fn each_request_is_resolved_once_during_close() {
     check(|| {
         let (inbox, reads) = (inbox(99), Reads::default());
         let driver = inbox.clone();
@@ -235,7 +235,7 @@ fn each_request_is_taken_up_or_refused_once_also_while_it_closes() {
 }
 
 #[test]
-fn no_more_proposals_than_its_bound_are_without_an_outcome() {
+fn pending_proposals_never_exceed_the_limit() {
     check(|| {
         let inbox = inbox(PENDING);
         let sending = |_| {

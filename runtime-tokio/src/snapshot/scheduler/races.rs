@@ -14,7 +14,7 @@ fn scheduler() -> (tokio::runtime::Runtime, Arc<SnapshotScheduler>) {
 }
 
 #[test]
-fn one_of_many_has_its_turn_and_all_others_know_that_they_have_not() {
+fn concurrent_claims_supersede_all_but_one() {
     check(|| {
         let (_runtime, scheduler) = scheduler();
         let group = GroupId(1);

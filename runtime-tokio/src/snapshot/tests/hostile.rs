@@ -42,7 +42,7 @@ fn chunk(offset: u64, bytes: &[u8]) -> Frame {
 }
 
 #[tokio::test(start_paused = true)]
-async fn frames_that_do_not_fit_end_the_transfer_and_publish_nothing() {
+async fn unexpected_frames_end_the_transfer_and_publish_nothing() {
     let bytes = state(3 * CHUNK, 1);
     let (one, two) = (&bytes[..CHUNK], &bytes[CHUNK..]);
     let template = World::new(&limits()).publish(1, GROUP, 100, &bytes);
@@ -82,7 +82,7 @@ async fn frames_that_do_not_fit_end_the_transfer_and_publish_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn streams_that_begin_as_none_does_are_told_why_they_end() {
+async fn rejects_invalid_openings_with_a_reason() {
     let world = World::new(&limits());
     for (bytes, text) in [
         (&b"GET / HTTP/1.1\r\n\r\n"[..], "not a snapshot stream"),
@@ -108,7 +108,7 @@ async fn streams_that_begin_as_none_does_are_told_why_they_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_streams_are_bounded_and_given_up() {
+async fn silent_streams_are_limited_and_time_out() {
     let world = World::new(&limits());
     let mut silent: Vec<DuplexStream> = (0..100).map(|_| to_node_2(&world)).collect();
     tokio::task::yield_now().await;
@@ -126,7 +126,7 @@ async fn silent_streams_are_bounded_and_given_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_what_is_held_can_be_adopted() {
+async fn rejects_adoption_of_a_snapshot_that_is_not_held() {
     let world = World::new(&limits());
     let held = world.publish(2, GROUP, 120, b"held");
     let mut offered = held.clone();
@@ -142,7 +142,7 @@ async fn only_what_is_held_can_be_adopted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_receiver_that_claims_nonsense_is_not_believed() {
+async fn sender_rejects_invalid_responses() {
     let world = World::new(&limits());
     let header = world.publish(1, GROUP, 100, &state(SIZE, 2));
     let with = |index: u64, term: u64| {

@@ -19,7 +19,7 @@ fn applied(world: &World, id: u64, index: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_sends_its_own_and_the_core_hears_of_it_from_the_leader() {
+async fn relayed_snapshot_is_delivered_as_from_the_leader() {
     // Earlier than the leader's, the same, and later.
     for index in [60, 100, 140] {
         let world = World::new(&always());
@@ -39,7 +39,7 @@ async fn another_sends_its_own_and_the_core_hears_of_it_from_the_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_what_helps_and_is_applied_is_sent_for_another() {
+async fn relays_only_recent_and_applied_snapshots() {
     // The leader's log begins at 50.
     for (index, applied_up_to) in [(49, 200), (140, 139)] {
         let world = World::new(&always());
@@ -53,7 +53,7 @@ async fn only_what_helps_and_is_applied_is_sent_for_another() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_can_not_help_is_passed_over_and_in_the_end_the_leader_sends_its_own() {
+async fn leader_skips_failing_helpers_and_falls_back_to_its_own() {
     let world = World::new(&always());
     let own = world.publish(1, GROUP, 100, b"the leader's");
     let other = world.publish(4, GROUP, 100, b"the other's");
@@ -82,7 +82,7 @@ async fn whoever_can_not_help_is_passed_over_and_in_the_end_the_leader_sends_its
 }
 
 #[tokio::test(start_paused = true)]
-async fn others_are_asked_only_when_the_leader_sends_as_many_as_it_may() {
+async fn relays_only_at_the_send_limit_and_if_enabled() {
     let world = World::new(&SnapshotLimits { sends: 1, ..limits() });
     let own = world.publish(1, GROUP, 100, b"the leader's");
     let other = world.publish(3, GROUP, 100, b"the other's");
@@ -109,7 +109,7 @@ async fn others_are_asked_only_when_the_leader_sends_as_many_as_it_may() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_sends_its_own_if_the_leaders_can_not_be_read() {
+async fn relays_if_the_leaders_snapshot_is_unreadable() {
     for (source, helps) in [(SnapshotSourcing::WhenBusy, true), (SnapshotSourcing::Never, false)] {
         let world = odd(&SnapshotLimits { source, ..limits() }, 1, Duration::ZERO, Some("a bad sector"));
         let own = world.publish(1, GROUP, 100, b"the leader's");
@@ -127,7 +127,7 @@ async fn another_sends_its_own_if_the_leaders_can_not_be_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_is_deposed_meanwhile_ends_what_it_has_asked_for() {
+async fn cancelling_the_leaders_send_ends_the_relay() {
     let world = World::new(&SnapshotLimits { source: SnapshotSourcing::Always, ..throttled() });
     let own = world.publish(1, GROUP, 100, b"the leader's");
     world.publish(3, GROUP, 100, &state(SIZE, 1));

@@ -38,7 +38,7 @@ fn world(limits: SnapshotLimits) -> (Arc<SnapshotScheduler>, MemoryStore) {
 }
 
 #[tokio::test]
-async fn is_published_whole_or_not_at_all() {
+async fn snapshot_is_published_atomically() {
     let (scheduler, store) = world(limits());
     let bytes = state(100_000, 1);
     let go = |at: u64, frozen: &dyn Frozen, cancel: &Cancel| {
@@ -94,7 +94,7 @@ impl Frozen for Careless {
 }
 
 #[tokio::test]
-async fn a_machine_that_passes_over_errors_publishes_nothing() {
+async fn publishes_nothing_after_an_ignored_sink_error_or_store_failure() {
     let (scheduler, store) = world(limits());
     let cancel = Cancel::default();
     cancel.cancel();
@@ -123,7 +123,7 @@ async fn a_machine_that_passes_over_errors_publishes_nothing() {
 }
 
 #[tokio::test]
-async fn is_given_up_while_it_waits_for_its_rate() {
+async fn throttled_snapshot_can_be_cancelled() {
     // At this rate each chunk would take an hour.
     let slow = SnapshotLimits { take_rate: NonZeroU64::new(1), ..limits() };
     let (scheduler, store) = world(slow);

@@ -49,7 +49,7 @@ fn arrived(world: &World, to: u64, header: &SnapshotHeader, bytes: &[u8]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_arrives_whole_and_only_then_the_core_and_the_sender_hear_of_it() {
+async fn snapshot_is_published_before_it_is_reported() {
     for len in [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, SIZE] {
         let world = World::new(&limits());
         let bytes = state(len, 1);
@@ -67,7 +67,7 @@ async fn it_arrives_whole_and_only_then_the_core_and_the_sender_hear_of_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn broken_anywhere_nothing_is_published_and_the_next_attempt_goes_on_from_there() {
+async fn transfer_resumes_after_a_cut_at_any_offset() {
     let bytes = state(SIZE, 2);
     let mut resumed = 0;
     // The whole stream has about 200 bytes more than the state.
@@ -92,7 +92,7 @@ async fn broken_anywhere_nothing_is_published_and_the_next_attempt_goes_on_from_
 }
 
 #[tokio::test(start_paused = true)]
-async fn broken_on_the_way_back_it_is_not_sent_twice() {
+async fn lost_response_does_not_repeat_the_transfer() {
     let bytes = state(SIZE, 3);
     for cut in 0..200 {
         let world = World::new(&limits());
@@ -106,7 +106,7 @@ async fn broken_on_the_way_back_it_is_not_sent_twice() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_errand_takes_as_many_streams_as_it_needs_as_long_as_something_moves() {
+async fn transfer_retries_only_while_it_makes_progress() {
     let world = World::new(&limits());
     let bytes = state(SIZE, 4);
     let header = world.publish(1, GROUP, 100, &bytes);
@@ -127,7 +127,7 @@ async fn one_errand_takes_as_many_streams_as_it_needs_as_long_as_something_moves
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_flipped_bit_gets_through() {
+async fn detects_flipped_bits() {
     let bytes = state(SIZE, 5);
     for bit in (0..SIZE * 8).step_by(4_801) {
         let world = World::new(&limits());
@@ -142,7 +142,7 @@ async fn no_flipped_bit_gets_through() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_does_not_read_slows_the_sender_down_and_is_given_up_in_time() {
+async fn stalled_receiver_times_out() {
     let world = World::new(&limits());
     let header = world.publish(1, GROUP, 100, &state(1 << 20, 6));
     world.inject(1, 2, [Fault::Deaf]);
@@ -154,7 +154,7 @@ async fn whoever_does_not_read_slows_the_sender_down_and_is_given_up_in_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_receiver_never_has_more_than_a_few_chunks_in_memory() {
+async fn slow_receiver_bounds_the_bytes_in_flight() {
     let rate = std::num::NonZeroU64::new(64 << 10);
     let world = World::new(&SnapshotLimits { receive_rate: rate, ..limits() });
     let bytes = state(1 << 20, 7);
@@ -180,7 +180,7 @@ async fn a_slow_receiver_never_has_more_than_a_few_chunks_in_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_later_leader_takes_the_place_of_an_earlier_one_and_not_the_other_way_round() {
+async fn only_a_later_term_supersedes_a_transfer() {
     let world = World::new(&throttled());
     let bytes = state(SIZE, 8);
     let old = world.publish(1, GROUP, 100, &bytes);
@@ -209,7 +209,7 @@ async fn a_later_leader_takes_the_place_of_an_earlier_one_and_not_the_other_way_
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_that_is_cancelled_leaves_what_was_staged_to_the_next() {
+async fn cancelled_transfer_keeps_its_staged_bytes() {
     let world = World::new(&throttled());
     let bytes = state(SIZE, 9);
     let header = world.publish(1, GROUP, 100, &bytes);
@@ -227,7 +227,7 @@ async fn one_that_is_cancelled_leaves_what_was_staged_to_the_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_there_already_is_only_told_of() {
+async fn skips_the_data_if_the_receiver_has_it() {
     // Published, but the core never heard of it.
     let world = World::new(&limits());
     let bytes = state(SIZE, 10);
@@ -261,7 +261,7 @@ async fn what_is_there_already_is_only_told_of() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_log_has_brought_meanwhile_is_not_waited_for() {
+async fn transfer_ends_early_if_the_log_catches_up() {
     let world = World::new(&throttled());
     let header = world.publish(1, GROUP, 100, &state(SIZE, 11));
     let outgoing = tokio::spawn(world.outgoing(2, GROUP, &header, &[]).run());
@@ -276,7 +276,7 @@ async fn what_the_log_has_brought_meanwhile_is_not_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn receives_take_turns_and_whoever_waits_too_long_is_told_so() {
+async fn receives_queue_for_a_slot_until_the_queue_timeout() {
     let limits = SnapshotLimits { receives: 1, stall_timeout: Duration::from_secs(1), ..throttled() };
     let world = World::new(&limits);
     let bytes = state(SIZE, 12);
@@ -370,7 +370,7 @@ pub(super) fn odd(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_publication_that_takes_its_time_is_waited_for() {
+async fn slow_publication_does_not_trip_the_stall_timeout() {
     let limits = SnapshotLimits { stall_timeout: Duration::from_secs(1), ..limits() };
     let world = odd(&limits, 2, Duration::from_millis(2_500), None);
     let bytes = state(SIZE, 13);
@@ -380,7 +380,7 @@ async fn a_publication_that_takes_its_time_is_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_says_no_is_not_asked_at_once_again() {
+async fn store_error_is_not_retried_immediately() {
     let world = odd(&limits(), 2, Duration::ZERO, Some("the disk is full"));
     let header = world.publish(1, GROUP, 100, b"state");
     let started = tokio::time::Instant::now();
@@ -391,7 +391,7 @@ async fn a_store_that_says_no_is_not_asked_at_once_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_that_is_gone_can_not_be_sent() {
+async fn missing_snapshot_fails_the_send() {
     let world = World::new(&limits());
     let mut header = world.publish(1, GROUP, 100, b"state");
     header.info.snapshot.last.index.0 = 99;

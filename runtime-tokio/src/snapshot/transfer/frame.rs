@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_flipped_bit_and_every_missing_byte_is_noticed() {
+    async fn detects_bit_flips_and_truncation() {
         for frame in all().into_iter().filter(|frame| frame.encode().len() < 1_000) {
             let whole = frame.encode();
             for len in 0..whole.len() {
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_no_release_sends_is_refused() {
+    async fn rejects_malformed_frames() {
         let other_kind =
             Message { term: Term(1), body: Body::ReadIndex { id: quorate_core::RequestId::default() } };
         let mut other = vec![0; 12];

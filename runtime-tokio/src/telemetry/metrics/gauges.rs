@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_gauges_are_the_sum_or_the_highest_of_its_groups() {
+    fn host_gauges_aggregate_their_groups() {
         let recorder = DebuggingRecorder::new();
         let snapshotter = recorder.snapshotter();
         metrics::with_local_recorder(&recorder, || {
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_told_apart_if_asked_for_and_not_told_at_all_if_not() {
+    fn gauges_follow_the_metrics_level() {
         let recorder = DebuggingRecorder::new();
         let snapshotter = recorder.snapshotter();
         metrics::with_local_recorder(&recorder, || {

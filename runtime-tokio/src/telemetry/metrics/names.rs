@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_follow_the_customs_of_prometheus() {
+    fn names_follow_prometheus_conventions() {
         let mut seen = BTreeSet::new();
         for metric in ALL {
             let Metric { name, kind, unit, help, .. } = metric;

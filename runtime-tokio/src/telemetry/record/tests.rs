@@ -24,7 +24,7 @@ async fn until(node: &Node<Nothing>, bytes: usize, is: impl Fn(&RecordingStatus)
 }
 
 #[tokio::test]
-async fn a_recording_that_cannot_be_written_is_given_up() {
+async fn write_error_ends_the_recording_but_not_the_node() {
     let dir = tempfile::tempdir().unwrap();
     let full = |_: &mut File, _: &[u8]| Err(io::ErrorKind::StorageFull.into());
     let node = start(Recording::to_dir(dir.path()).put(full)).await;
@@ -35,9 +35,9 @@ async fn a_recording_that_cannot_be_written_is_given_up() {
     node.shutdown().await;
 }
 
-/// The queue is bounded: what doesn't fit is left out, and the recording goes on behind a gap.
+/// The queue is bounded, so steps that do not fit are dropped and the recording resumes after a gap.
 #[tokio::test]
-async fn a_disk_that_cannot_keep_up_makes_a_gap_and_no_more() {
+async fn slow_disk_causes_one_gap() {
     let dir = tempfile::tempdir().unwrap();
     let (go_on, stuck) = mpsc::channel::<()>();
     let mut stuck = Some(stuck);

@@ -187,7 +187,7 @@ mod tests {
     const HEADER: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[test]
-    fn a_header_is_read_and_written() {
+    fn traceparent_round_trips() {
         let context: TraceContext = HEADER.parse().unwrap();
         assert_eq!(context.span_id().get(), 0x00f0_67aa_0ba9_02b7);
         assert!(context.sampled());
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_version_is_read_as_far_as_it_is_known() {
+    fn accepts_a_later_traceparent_version() {
         let later = HEADER.replacen("00", "01", 1);
         assert_eq!(later.parse::<TraceContext>().unwrap().to_string(), HEADER);
         assert_eq!(format!("{later}-more").parse::<TraceContext>().unwrap().to_string(), HEADER);
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_header_is_refused() {
+    fn rejects_malformed_traceparents() {
         for len in 0..HEADER.len() {
             assert_eq!(HEADER[..len].parse::<TraceContext>(), Err(TraceparentError::Shape), "{len}");
         }
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn new_traces_have_names_of_their_own() {
+    fn random_trace_ids_are_unique() {
         let make = || (0..100).map(|_| TraceContext::random()).collect::<Vec<_>>();
         let others = std::thread::spawn(make).join().unwrap();
         let all: BTreeSet<_> = make().into_iter().chain(others).map(|context| context.trace_id()).collect();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_runs_in_the_context_that_it_was_given() {
+    async fn scope_sets_the_current_context() {
         assert_eq!(TraceContext::current(), None);
         let context = TraceContext::random();
         assert_eq!(context.scope(async { TraceContext::current() }).await, Some(context));

@@ -174,9 +174,8 @@ fn every_field_is_read_written_and_applied() {
     );
 }
 
-/// Each setting gets to the builder: none but what is the node's own is left as it was.
 #[test]
-fn a_builder_takes_them_all() {
+fn with_config_applies_every_setting() {
     let ms = Duration::from_millis;
     let config = everything();
     let by_hand = crate::Node::<Nothing>::builder(NodeId(1))
@@ -194,7 +193,7 @@ fn a_builder_takes_them_all() {
 }
 
 #[tokio::test]
-async fn what_is_not_valid_starts_nothing() {
+async fn invalid_settings_fail_the_start() {
     let builder = crate::Node::<Nothing>::builder(NodeId(1)).store(MemoryStore::default());
     let error = builder.with_config(parse("max_pending = 0")).start(Nothing).await.unwrap_err();
     let StartError::NodeConfig(error) = error else { panic!("{error:?}") };
@@ -214,7 +213,7 @@ async fn what_is_not_valid_starts_nothing() {
 }
 
 #[test]
-fn what_is_left_out_follows_from_the_election_timeout() {
+fn omitted_timeouts_derive_from_the_election_timeout() {
     let config = parse(r#"election_timeout = "3s""#);
     assert_eq!(
         (config.heartbeat_interval(), config.disk_stall_timeout()),
@@ -223,7 +222,7 @@ fn what_is_left_out_follows_from_the_election_timeout() {
 }
 
 #[test]
-fn what_can_not_be_read_is_named() {
+fn parse_errors_name_their_cause() {
     for (text, why) in [
         ("election_timout = \"1s\"", "unknown field `election_timout`"),
         ("[limits]\nmax_append = 1", "unknown field `max_append`"),
@@ -254,7 +253,7 @@ fn what_can_not_be_read_is_named() {
 }
 
 #[test]
-fn what_is_out_of_range_is_named_with_its_value_and_the_rule() {
+fn range_errors_name_the_field_value_and_rule() {
     for (text, expected) in [
         ("heartbeat_interval = \"1us\"", "heartbeat_interval is 1µs, but must be at least 1 ms"),
         (

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_counts_only_if_it_quotes_an_id_that_was_sent_to_that_address() {
+    fn bounce_must_quote_an_id_sent_to_that_address() {
         let [peer, mapped, other] =
             ["192.0.2.1:7000", "[::ffff:192.0.2.1]:7000", "192.0.2.1:7001"].map(|text| text.parse().unwrap());
         let bounces = Bounces::default();
