@@ -286,7 +286,8 @@ fn child() {
     });
     println!("acknowledged");
     std::io::stdout().flush().unwrap();
-    std::thread::sleep(std::time::Duration::from_secs(60));
+    // The parent keeps the pipe open until it has killed this process.
+    std::io::stdin().read_line(&mut String::new()).unwrap();
 }
 
 /// Where a byte is, for what is said about it.
@@ -329,7 +330,7 @@ fn bit_flips_in_live_pages_of_a_killed_process_are_never_served() {
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.any(|line| line == "before"));
     let before = Files::of_dir(dir.path());
-    child.stdin.take().unwrap().write_all(b"\n").unwrap();
+    child.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
     assert!(lines.any(|line| line == "acknowledged"));
     child.kill().unwrap();
     child.wait().unwrap();

@@ -301,7 +301,14 @@ fn restarted_node_appends_to_the_same_ring() {
         });
         let busy = node.clone();
         runtime.spawn(async move { while busy.propose("more").await.is_ok() {} });
-        std::thread::sleep(Duration::from_millis(30));
+        // The cut below loses the last chunk, so several chunks with commits must precede it.
+        for _ in 0..5 {
+            let written = node.recording().unwrap().bytes;
+            runtime.block_on(node.propose("more")).unwrap();
+            while node.recording().unwrap().bytes == written {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
         drop(runtime);
         // The recorder's thread ends with the node's others.
         while node.recording().unwrap().ended.is_none() {
