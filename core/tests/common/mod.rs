@@ -9,8 +9,8 @@ use std::{
 };
 
 use quorate_core::{
-    Action, Apply, Body, Config, Event, Few, HardState, Incarnation, Index, Input, Instant, Load, Loaded,
-    LogId, Membership, MembershipChange, Message, NodeId, Outcome, Proposal, Raft, Rebase, Receipt,
+    Action, Apply, Body, ChangeOp, Config, Event, Few, HardState, Incarnation, Index, Input, Instant, Load,
+    Loaded, LogId, Membership, MembershipChange, Message, NodeId, Outcome, Proposal, Raft, Rebase, Receipt,
     Recovered, Rejected, RoleKind, Run, SendSnapshot, Snapshot, Term, TermStart, Token, Write,
 };
 
@@ -509,10 +509,49 @@ pub const fn voted(granted: bool) -> Body {
     Body::VoteReply { granted, commit: LogId::ZERO }
 }
 
-/// Node 1 leads three, and all have a command.
-pub fn leader() -> Cluster {
-    let mut cluster = Cluster::new(3);
+pub fn ids(ids: &[u64]) -> Vec<NodeId> {
+    ids.iter().copied().map(NodeId).collect()
+}
+
+pub fn voters(ids: &[u64]) -> Membership {
+    Membership::of_voters(ids.iter().copied().map(NodeId))
+}
+
+pub fn change(ops: &[ChangeOp]) -> MembershipChange {
+    MembershipChange::new(ops.to_vec())
+}
+
+/// The outcome of a request on node `id`, which must be resolved at most once.
+pub fn outcome(cluster: &mut Cluster, id: u64, token: u64) -> Option<Outcome> {
+    let mut outcomes = cluster.node(id).outcomes.iter().filter(|(of, _)| of.0 == token);
+    let first = outcomes.next().map(|(_, outcome)| *outcome);
+    assert_eq!(outcomes.next(), None, "{token} was already resolved as {first:?}");
+    first
+}
+
+/// Node 1 leads, and no message is in flight.
+pub fn led(size: u64) -> Cluster {
+    led_with(size, |_| {})
+}
+
+pub fn led_with(size: u64, configure: fn(&mut Config)) -> Cluster {
+    let mut cluster = Cluster::with(size, configure);
     cluster.elect(1);
+    cluster
+}
+
+/// Node 1 follows node 2 in term 2. It has five entries of that term, committed up to `commit`.
+pub fn follower(commit: u64) -> Cluster {
+    let mut cluster = Cluster::new(3);
+    let append = Body::Append { prev: LogId::ZERO, commit: i(commit), entries: Few::one(run(2, 1, 5)) };
+    cluster.receive(2, 1, 2, append).unwrap();
+    cluster.wire.clear();
+    cluster
+}
+
+/// Node 1 leads three nodes, which have all applied one command.
+pub fn leader() -> Cluster {
+    let mut cluster = led(3);
     cluster.propose(1, 1, b"x").unwrap();
     cluster.deliver();
     cluster

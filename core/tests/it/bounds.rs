@@ -19,8 +19,7 @@ fn overloaded(what: Resource, bound: usize) -> Result<(), Rejected> {
 
 #[test]
 fn limits_uncommitted_bytes() {
-    let mut cluster = Cluster::with(3, |config| config.max_uncommitted_bytes = 100);
-    cluster.elect(1);
+    let mut cluster = led_with(3, |config| config.max_uncommitted_bytes = 100);
     cluster.run(1_000_000);
     let full = overloaded(Resource::UncommittedBytes, 100);
     assert_eq!(cluster.propose(1, 1, &command(101)), Err(Rejected::TooBig { bytes: 101, bound: 100 }));
@@ -36,8 +35,7 @@ fn limits_uncommitted_bytes() {
 
 #[test]
 fn limits_unpersisted_bytes_on_the_leader() {
-    let mut cluster = Cluster::with(3, |config| config.max_unpersisted_bytes = 100);
-    cluster.elect(1);
+    let mut cluster = led_with(3, |config| config.max_unpersisted_bytes = 100);
     cluster.run(1_000_000);
     cluster.slow_disks = vec![1];
     cluster.propose(1, 1, &command(60)).unwrap();
@@ -84,8 +82,7 @@ fn limits_queued_actions() {
 
 #[test]
 fn limits_read_index_requests_from_followers() {
-    let mut cluster = Cluster::with(5, |config| config.max_reads = 2);
-    cluster.elect(1);
+    let mut cluster = led_with(5, |config| config.max_reads = 2);
     cluster.run(1_000_000);
     let term = cluster.raft(1).term().0;
     for number in 1..=3 {

@@ -36,8 +36,7 @@ fn a_single_node_is_leader_once_its_vote_is_durable() {
 
 #[test]
 fn new_leader_keeps_committed_entries_and_the_old_one_catches_up() {
-    let mut cluster = Cluster::new(3);
-    cluster.elect(1);
+    let mut cluster = led(3);
     cluster.propose(1, 1, b"kept").unwrap();
     cluster.deliver();
     // Node 1 is cut off, and goes on proposing.
@@ -75,13 +74,12 @@ fn durable_entries_survive_a_full_cluster_restart() {
 
 #[test]
 fn a_follower_far_behind_is_fed_from_storage() {
-    let mut cluster = Cluster::with(3, |config| {
+    let mut cluster = led_with(3, |config| {
         config.max_cached_bytes = 1000;
         config.max_append_bytes = 300;
         config.max_inflight_messages = 3;
         config.max_applying_bytes = 200;
     });
-    cluster.elect(1);
     for n in 0..200 {
         cluster.propose(1, n, &[n as u8; 100]).unwrap();
         cluster.deliver_unless(|from, to, _| from.0 == 3 || to.0 == 3);
@@ -94,8 +92,7 @@ fn a_follower_far_behind_is_fed_from_storage() {
 
 #[test]
 fn reads_are_linearizable_from_leader_and_follower() {
-    let mut cluster = Cluster::new(3);
-    cluster.elect(1);
+    let mut cluster = led(3);
     cluster.propose(1, 1, b"a").unwrap();
     cluster.deliver();
     let index = cluster.raft(1).commit();
@@ -111,8 +108,7 @@ fn reads_are_linearizable_from_leader_and_follower() {
 
 #[test]
 fn pending_read_is_refused_when_the_leader_steps_down() {
-    let mut cluster = Cluster::new(3);
-    cluster.elect(1);
+    let mut cluster = led(3);
     cluster.step(1, Input::read(Token(1))).unwrap();
     cluster.wire.clear();
     cluster.run_unless(5_000_000, |from, to, _| from.0 == 1 || to.0 == 1);
@@ -123,8 +119,7 @@ fn pending_read_is_refused_when_the_leader_steps_down() {
 
 #[test]
 fn acknowledgements_are_not_starved_by_continuous_appends() {
-    let mut cluster = Cluster::new(3);
-    cluster.elect(1);
+    let mut cluster = led(3);
     cluster.slow_disks = vec![2, 3];
     let before = cluster.raft(1).commit();
     // Each append arrives before the one before it is durable.
@@ -141,8 +136,7 @@ fn acknowledgements_are_not_starved_by_continuous_appends() {
 
 #[test]
 fn leader_with_a_stalled_disk_rejects_proposals() {
-    let mut cluster = Cluster::with(3, |config| config.max_unpersisted_bytes = 1000);
-    cluster.elect(1);
+    let mut cluster = led_with(3, |config| config.max_unpersisted_bytes = 1000);
     cluster.slow_disks = vec![1];
     let mut refused = None;
     for n in 0..100 {
@@ -161,11 +155,10 @@ fn leader_with_a_stalled_disk_rejects_proposals() {
 
 #[test]
 fn stalled_state_machine_applies_backpressure() {
-    let mut cluster = Cluster::with(3, |config| {
+    let mut cluster = led_with(3, |config| {
         config.max_applying_bytes = 500;
         config.max_uncommitted_bytes = 2000;
     });
-    cluster.elect(1);
     cluster.stuck_machines = vec![1];
     let refused = (0..1000).find_map(|n| {
         let refused = cluster.propose(1, n, &[0; 100]).err();
@@ -178,8 +171,7 @@ fn stalled_state_machine_applies_backpressure() {
 
 #[test]
 fn reads_do_not_trigger_retransmission_to_a_slow_follower() {
-    let mut cluster = Cluster::new(3);
-    cluster.elect(1);
+    let mut cluster = led(3);
     cluster.slow_disks = vec![3];
     cluster.propose(1, 1, &[0; 1000]).unwrap();
     cluster.deliver();

@@ -8,30 +8,14 @@ use quorate_core::{
     RoleKind, Term, Token, Transition,
 };
 
-fn change(ops: &[ChangeOp]) -> MembershipChange {
-    MembershipChange::new(ops.to_vec())
-}
-
-fn ids(ids: &[u64]) -> Vec<NodeId> {
-    ids.iter().copied().map(NodeId).collect()
-}
-
 /// A cluster of three, led by node 1, with some commands in it.
 fn three() -> Cluster {
-    let mut cluster = Cluster::new(3);
-    cluster.elect(1);
+    let mut cluster = led(3);
     for n in 0..10 {
         cluster.propose(1, n, &[n as u8]).unwrap();
     }
     cluster.deliver();
     cluster
-}
-
-fn outcome(cluster: &mut Cluster, id: u64, token: u64) -> Option<Outcome> {
-    let outcomes: Vec<Outcome> =
-        cluster.node(id).outcomes.iter().filter(|(t, _)| t.0 == token).map(|(_, o)| *o).collect();
-    assert!(outcomes.len() <= 1, "{token} was resolved twice: {outcomes:?}");
-    outcomes.first().copied()
 }
 
 // ---- snapshots ----
@@ -84,8 +68,7 @@ fn a_snapshot_that_fails_is_sent_again() {
 
 #[test]
 fn a_cluster_grows_from_one_to_five_and_shrinks_again() {
-    let mut cluster = Cluster::new(1);
-    cluster.elect(1);
+    let mut cluster = led(1);
     for id in 2..=5 {
         cluster.start_as(id, Disk::default(), Membership::of_voters([NodeId(1)]));
         cluster.change(1, id, change(&[ChangeOp::Join(NodeId(id))])).unwrap();
@@ -254,19 +237,6 @@ fn lease_read(cluster: &mut Cluster, id: u64, token: u64) -> Option<Outcome> {
 }
 
 #[test]
-fn lease_reads_skip_the_heartbeat_round_until_expiry() {
-    let mut cluster = leased(1);
-    assert!(cluster.wire.is_empty());
-    assert!(matches!(lease_read(&mut cluster, 1, 1), Some(Outcome::Read { .. })));
-    assert!(cluster.wire.is_empty(), "nobody was asked");
-    // A paused leader goes on: it must ask.
-    cluster.now = cluster.now.plus(900_000);
-    assert_eq!(lease_read(&mut cluster, 1, 2), None);
-    cluster.deliver();
-    assert!(matches!(outcome(&mut cluster, 1, 2), Some(Outcome::Read { .. })));
-}
-
-#[test]
 fn transfer_disables_the_lease_for_the_rest_of_the_term() {
     let mut cluster = leased(1);
     cluster.step(1, Input::TransferLeadership { token: Token(9), to: Some(NodeId(2)) }).unwrap();
@@ -319,18 +289,6 @@ fn a_proposal_for_another_term_is_refused() {
     assert_eq!(cluster.step(1, Input::Propose(proposal.clone())), Err(Rejected::WrongTerm { term }));
     proposal.term = Some(term);
     cluster.step(1, Input::Propose(proposal)).unwrap();
-}
-
-#[test]
-fn proposals_that_arrive_together_leave_in_one_append() {
-    let mut cluster = three();
-    let now = cluster.now;
-    for n in 50..58 {
-        cluster.node(1).raft.step(now, Input::Propose(quorate_core::Proposal::one(Token(n), b"x"))).unwrap();
-    }
-    cluster.settle(1);
-    let appends = cluster.wire.iter().filter(|(_, _, m)| matches!(m.body, quorate_core::Body::Append { .. }));
-    assert_eq!(appends.count(), 2, "one to each");
 }
 
 #[test]

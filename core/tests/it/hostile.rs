@@ -10,15 +10,6 @@ use quorate_core::{
 
 const MAX: u64 = u64::MAX;
 
-/// Node 1 follows node 2 with five entries, three of them committed.
-fn follower() -> Cluster {
-    let mut cluster = Cluster::new(3);
-    let body = Body::Append { prev: LogId::ZERO, commit: i(3), entries: Few::one(run(2, 1, 5)) };
-    cluster.receive(2, 1, 2, body).unwrap();
-    cluster.wire.clear();
-    cluster
-}
-
 /// What follows is refused, or answered, but changes nothing: nothing at all if it is refused.
 fn unchanged(cluster: &mut Cluster, from: u64, term: u64, body: Body) {
     let message = Message { term: Term(term), body };
@@ -79,7 +70,7 @@ fn append(prev: LogId, commit: u64, entries: Vec<Run>) -> Body {
 
 #[test]
 fn out_of_range_terms_and_indexes_change_nothing() {
-    for mut cluster in [follower(), leader()] {
+    for mut cluster in [follower(3), leader()] {
         for term in [0, 1 << 63, MAX] {
             unchanged(&mut cluster, 2, term, voted(true));
             unchanged(&mut cluster, 2, term, append(LogId::ZERO, 0, vec![]));
@@ -110,7 +101,7 @@ fn maximum_term_does_not_overflow() {
 
 #[test]
 fn ignores_a_commit_index_beyond_the_log() {
-    let mut cluster = follower();
+    let mut cluster = follower(3);
     unchanged(&mut cluster, 2, 2, Body::Heartbeat { commit: i(6), round: 9, quiesce: false });
     unchanged(&mut cluster, 2, 2, Body::Commit { commit: i(6) });
     // Not even the term is believed of who says so.
@@ -120,7 +111,7 @@ fn ignores_a_commit_index_beyond_the_log() {
 
 #[test]
 fn ignores_appends_that_conflict_with_committed_entries() {
-    let mut cluster = follower();
+    let mut cluster = follower(3);
     for term in [2, 9] {
         unchanged(&mut cluster, 2, term, append(id(2, 2), 3, vec![run(1, 3, 1)]));
         unchanged(&mut cluster, 3, 9, append(id(2, 1), 3, vec![run(9, 2, 1)]));
@@ -131,7 +122,7 @@ fn ignores_appends_that_conflict_with_committed_entries() {
 
 #[test]
 fn rejects_entries_with_a_gap_or_out_of_order() {
-    let mut cluster = follower();
+    let mut cluster = follower(3);
     for entries in [
         vec![run(2, 7, 1)],
         vec![run(2, 6, 1), run(2, 8, 1)],
@@ -166,7 +157,7 @@ fn acknowledging_unsent_entries_does_not_advance_commit() {
 
 #[test]
 fn ignores_a_second_leader_in_the_same_term() {
-    let mut cluster = follower();
+    let mut cluster = follower(3);
     unchanged(&mut cluster, 3, 2, append(id(2, 5), 3, vec![run(2, 6, 1)]));
     unchanged(&mut cluster, 3, 2, Body::Heartbeat { commit: i(3), round: 1, quiesce: false });
     let mut cluster = leader();
@@ -177,7 +168,7 @@ fn ignores_a_second_leader_in_the_same_term() {
 
 #[test]
 fn rejects_replies_from_non_members_and_messages_from_self() {
-    for mut cluster in [follower(), leader()] {
+    for mut cluster in [follower(3), leader()] {
         let term = cluster.raft(1).term().0;
         for body in [
             voted(true),
@@ -278,13 +269,13 @@ fn rejects_an_append_that_conflicts_with_the_snapshot() {
 
 #[test]
 fn an_entry_of_term_0_is_malformed() {
-    let mut cluster = follower();
+    let mut cluster = follower(3);
     unchanged(&mut cluster, 2, 2, append(LogId::ZERO, 0, vec![Run::noop(Term(0), i(1))]));
 }
 
 #[test]
 fn rejects_every_message_from_self_or_node_zero() {
-    for mut cluster in [follower(), leader()] {
+    for mut cluster in [follower(3), leader()] {
         let now = cluster.raft(1).term().0;
         for body in [now, now + 1].into_iter().flat_map(every_kind) {
             for (from, term) in [(0, now), (1, now), (0, now + 1), (1, now + 1)] {
@@ -297,7 +288,7 @@ fn rejects_every_message_from_self_or_node_zero() {
 
 #[test]
 fn messages_from_an_earlier_term_change_nothing() {
-    for mut cluster in [follower(), leader()] {
+    for mut cluster in [follower(3), leader()] {
         // An election passes, so that there is an earlier term in which things were said.
         let now = cluster.raft(1).term().0 + 1;
         cluster.receive(2, 1, now, append(LogId::ZERO, 0, vec![])).unwrap();
@@ -342,7 +333,7 @@ fn ignores_messages_from_a_removed_node() {
 
 #[test]
 fn unknown_node_can_get_a_vote_but_its_replies_are_rejected() {
-    let mut cluster = follower();
+    let mut cluster = follower(3);
     for body in every_kind(2) {
         let answers = matches!(
             body,
@@ -372,7 +363,7 @@ fn unknown_node_can_get_a_vote_but_its_replies_are_rejected() {
 
 #[test]
 fn rejects_timeout_now_from_a_non_leader() {
-    let mut cluster = follower();
+    let mut cluster = follower(3);
     refused(&mut cluster, 3, 2, Body::TimeoutNow);
     refused(&mut cluster, 9, 2, Body::TimeoutNow);
     refused(&mut cluster, 9, 8, Body::TimeoutNow);
@@ -399,8 +390,7 @@ fn learner_ignores_timeout_now() {
 /// Without check-quorum the leader yields to a higher term, but followers that hear from it do not.
 #[test]
 fn without_check_quorum_only_followers_ignore_vote_requests() {
-    let mut cluster = Cluster::with(3, |config| config.check_quorum = false);
-    cluster.elect(1);
+    let mut cluster = led_with(3, |config| config.check_quorum = false);
     cluster.deliver();
     let (term, last) = (cluster.raft(1).term().0, cluster.raft(1).last());
     for (id, role, moves) in [(2, RoleKind::Follower, 0), (1, RoleKind::Follower, 1)] {
@@ -411,7 +401,7 @@ fn without_check_quorum_only_followers_ignore_vote_requests() {
 
 #[test]
 fn ignores_impossible_commit_hints_in_votes() {
-    let mut cluster = follower();
+    let mut cluster = follower(3);
     let before = |commit| Body::Vote { last: id(2, 9), commit, transfer: false };
     for commit in [id(2, 10), id(3, 9), id(0, 4), id(2, MAX)] {
         refused(&mut cluster, 2, 2, before(commit));
@@ -436,7 +426,7 @@ fn ignores_impossible_commit_hints_in_votes() {
 
 #[test]
 fn rejects_snapshots_with_an_invalid_last_entry() {
-    let mut cluster = follower();
+    let mut cluster = follower(3);
     for last in [LogId::ZERO, id(2, 0), id(0, 7), id(2, MAX), id(2, 1 << 63), id(3, 7)] {
         refused(&mut cluster, 2, 2, install(last));
     }
@@ -451,7 +441,7 @@ fn rejects_snapshots_with_an_invalid_last_entry() {
 
 #[test]
 fn rejects_a_snapshot_that_conflicts_with_committed_entries() {
-    let mut cluster = follower();
+    let mut cluster = follower(3);
     for term in [2, 9] {
         refused(&mut cluster, 2, term, install(id(1, 3)));
         refused(&mut cluster, 2, term, install(id(1, 2)));
@@ -531,7 +521,7 @@ fn rejects_bogus_replies_during_a_snapshot_transfer() {
 
 #[test]
 fn rejects_completion_of_an_unknown_snapshot_transfer() {
-    for mut cluster in [follower(), leader(), sending()] {
+    for mut cluster in [follower(3), leader(), sending()] {
         for arrived in [true, false] {
             for id in [0, 999, MAX] {
                 let said = no_change(
@@ -554,7 +544,7 @@ fn rejects_completion_of_an_unknown_snapshot_transfer() {
 
 #[test]
 fn rejects_compaction_of_unapplied_or_compacted_entries() {
-    let mut cluster = follower();
+    let mut cluster = follower(3);
     for (index, keep) in [(0, 0), (0, MAX), (4, 0), (4, 9), (5, 0), (6, 0), (1 << 63, 0), (MAX, MAX)] {
         let said = no_change(&mut cluster, Input::Compact { snapshot: i(index), keep });
         assert!(matches!(said, Err(Rejected::BadSnapshot { .. })), "{index}: {said:?}");
@@ -572,7 +562,7 @@ fn rejects_compaction_of_unapplied_or_compacted_entries() {
 
 #[test]
 fn read_index_replies_are_matched_by_request_id() {
-    let mut cluster = follower();
+    let mut cluster = follower(3);
     cluster.step(1, Input::read(Token(5))).unwrap();
     let asked = cluster.wire.iter().find_map(|(_, _, message)| match message.body {
         Body::ReadIndex { id } => Some(id),
@@ -607,7 +597,7 @@ fn read_index_replies_are_matched_by_request_id() {
 
 #[test]
 fn invalid_local_inputs_change_nothing() {
-    let mut cluster = follower();
+    let mut cluster = follower(3);
     for input in [
         Input::Applied { up_to: i(4) },
         Input::Applied { up_to: i(2) },

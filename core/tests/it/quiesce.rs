@@ -10,18 +10,17 @@ use quorate_core::{
 
 /// Three nodes that sleep, led by node 1.
 fn asleep() -> Cluster {
-    sleep(Cluster::with(3, |config| config.quiesce_after = config.election_timeout))
+    sleep(led_with(3, |config| config.quiesce_after = config.election_timeout))
 }
 
 fn asleep_with_leases() -> Cluster {
-    sleep(Cluster::with(3, |config| {
+    sleep(led_with(3, |config| {
         config.quiesce_after = config.election_timeout;
         config.lease_reads = true;
     }))
 }
 
 fn sleep(mut cluster: Cluster) -> Cluster {
-    cluster.elect(1);
     cluster.propose(1, 0, b"x").unwrap();
     cluster.run(1_500_000);
     assert_eq!(sleepers(&cluster), [1, 2, 3]);
@@ -217,7 +216,7 @@ fn leader_loss_reads_and_messages_wake_a_follower() {
 
 #[test]
 fn follower_woken_by_a_late_snapshot_does_not_depose_its_leader() {
-    let mut cluster = sleep(Cluster::with(3, |config| {
+    let mut cluster = sleep(led_with(3, |config| {
         (config.quiesce_after, config.pre_vote) = (config.election_timeout, false);
     }));
     let (term, last) = (cluster.raft(1).term(), cluster.raft(1).last());
@@ -263,8 +262,7 @@ fn follower_woken_by_a_candidate_waits_an_election_timeout_to_vote() {
 /// A follower quiesces only on its leader's newest round, and only if its durable log matches.
 #[test]
 fn follower_ignores_stale_or_mismatched_quiesce_heartbeats() {
-    let mut cluster = Cluster::with(3, |config| config.quiesce_after = config.election_timeout);
-    cluster.elect(1);
+    let mut cluster = led_with(3, |config| config.quiesce_after = config.election_timeout);
     cluster.run(300_000);
     let (term, last) = (cluster.raft(1).term().0, cluster.raft(1).last());
     let says = |cluster: &mut Cluster, commit: u64, round: u64| {
@@ -287,8 +285,7 @@ fn follower_ignores_stale_or_mismatched_quiesce_heartbeats() {
     assert!(says(&mut cluster, last.index.0, 53), "and once more");
     assert!(!says(&mut cluster, last.index.0, 52), "an old one wakes, if anything");
     // What is not durable here is not all there is.
-    let mut cluster = Cluster::with(3, |config| config.quiesce_after = config.election_timeout);
-    cluster.elect(1);
+    let mut cluster = led_with(3, |config| config.quiesce_after = config.election_timeout);
     cluster.slow_disks.push(2);
     cluster.propose(1, 5, b"y").unwrap();
     cluster.deliver();
@@ -313,12 +310,7 @@ fn quiescing_suspends_the_lease_until_a_quorum_replies() {
 /// The leader quiesces only when the group has no work left.
 #[test]
 fn lagging_peers_joining_learners_and_reads_prevent_quiescence() {
-    let new = || {
-        let mut cluster = Cluster::with(3, |config| config.quiesce_after = config.election_timeout);
-        cluster.elect(1);
-        cluster.deliver();
-        cluster
-    };
+    let new = || led_with(3, |config| config.quiesce_after = config.election_timeout);
     // An entry that somebody lacks, who isn't known to be gone.
     let mut cluster = new();
     cluster.propose(1, 5, b"y").unwrap();
@@ -346,11 +338,7 @@ fn lagging_peers_joining_learners_and_reads_prevent_quiescence() {
 #[test]
 fn leader_that_steps_down_campaigns_last() {
     for quiesces in [false, true] {
-        let mut cluster = if quiesces { asleep() } else { Cluster::new(3) };
-        if !quiesces {
-            cluster.elect(1);
-            cluster.deliver();
-        }
+        let mut cluster = if quiesces { asleep() } else { led(3) };
         cluster.step(1, Input::StepDown).unwrap();
         assert_eq!((cluster.raft(1).role(), cluster.raft(1).leader()), (RoleKind::Follower, None));
         let due = cluster.raft(1).deadline().unwrap().0.since(cluster.now);

@@ -2,7 +2,7 @@
 
 use crate::common;
 
-use common::{Cluster, Disk};
+use common::{Cluster, Disk, led, led_with};
 use quorate_core::*;
 
 /// Two nodes, leases; leader 2 removes itself; 1 persists that, crashes, restarts, and elects itself within 2's lease.
@@ -46,8 +46,7 @@ fn a_parked_grant_survives_a_late_vote() {
 /// The node is stuck at a higher term, and the leader is not in the membership that it knows.
 #[test]
 fn node_at_a_higher_term_catches_up_from_an_unknown_leader() {
-    let mut c = Cluster::with(3, |c| c.pre_vote = false);
-    c.elect(1);
+    let mut c = led_with(3, |c| c.pre_vote = false);
     c.run(300_000);
     let cut = |f: NodeId, t: NodeId, _: &Message| f.0 == 3 || t.0 == 3;
     c.run_unless(20_000_000, cut);
@@ -91,8 +90,7 @@ fn reads_at_an_index_are_bounded_too() {
 /// Such reads have their own limit, and can be cancelled.
 #[test]
 fn reads_at_an_unreached_index_do_not_block_other_reads() {
-    let mut c = Cluster::new(1);
-    c.elect(1);
+    let mut c = led(1);
     for n in 0..8192 {
         let _ = c.step(1, Input::Read { token: Token(n), kind: ReadKind::AtLeast(Index(1 << 40)) });
     }
@@ -131,8 +129,7 @@ fn membership_built_from_the_largest_node_id_round_trips() {
 
 #[test]
 fn sends_are_not_starved_by_one_poll_per_step() {
-    let mut c = Cluster::new(3);
-    c.elect(1);
+    let mut c = led(3);
     c.run(300_000);
     let now = c.now;
     let mut sent = 0;
@@ -154,8 +151,7 @@ fn sends_are_not_starved_by_one_poll_per_step() {
 
 #[test]
 fn load_from_an_earlier_incarnation_is_not_reported_as_corrupt() {
-    let mut c = Cluster::new(1);
-    c.elect(1);
+    let mut c = led(1);
     for n in 1..20 {
         c.propose(1, n, &[n as u8]).unwrap();
     }
@@ -196,8 +192,7 @@ fn load_from_an_earlier_incarnation_is_not_reported_as_corrupt() {
 
 #[test]
 fn late_timeout_now_does_not_let_a_removed_node_depose_the_leader() {
-    let mut c = Cluster::new(3);
-    c.elect(1);
+    let mut c = led(3);
     c.run(300_000);
     c.step(1, Input::TransferLeadership { token: Token(1), to: Some(NodeId(3)) }).unwrap();
     let late = c.wire.iter().find(|(_, _, m)| matches!(m.body, Body::TimeoutNow)).cloned().unwrap();
@@ -215,11 +210,10 @@ fn late_timeout_now_does_not_let_a_removed_node_depose_the_leader() {
 /// The cache is too small for the entry, so the leader must load it before applying it.
 #[test]
 fn entries_applied_from_storage_release_uncommitted_bytes() {
-    let mut c = Cluster::with(1, |c| {
+    let mut c = led_with(1, |c| {
         c.max_cached_bytes = 1;
         c.max_uncommitted_bytes = 64;
     });
-    c.elect(1);
     c.run(1000);
     c.slow_disks.push(1);
     c.propose(1, 7, &[b'x'; 50]).unwrap();
@@ -248,8 +242,7 @@ fn candidate_does_not_win_before_its_term_is_durable() {
 /// A state machine that flushes rarely can lag behind its own snapshot. Catching up needs no new entry.
 #[test]
 fn idle_node_applies_up_to_its_snapshot_after_a_restart() {
-    let mut c = Cluster::new(3);
-    c.elect(1);
+    let mut c = led(3);
     for token in 0..5 {
         c.propose(1, token, b"x").unwrap();
         c.run(100_000);

@@ -121,8 +121,7 @@ fn acknowledgement_waits_for_the_write_of_replacement_entries() {
 /// Mutation: leader-counts-itself-at-once
 #[test]
 fn a_leader_counts_itself_when_its_log_is_durable() {
-    let mut cluster = Cluster::new(3);
-    cluster.elect(1);
+    let mut cluster = led(3);
     let before = cluster.raft(1).commit();
     cluster.slow_disks = vec![1, 2];
     cluster.propose(1, 1, b"x").unwrap();

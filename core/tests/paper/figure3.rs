@@ -26,10 +26,7 @@ fn election_safety() {
 /// Mutation: leader-yields-in-its-term
 #[test]
 fn leader_append_only() {
-    let mut cluster = impatient(3);
-    start_with(&mut cluster, 1, 4, &[(1, 2), (4, 3)]);
-    cluster.fire(1);
-    cluster.receive(2, 1, 5, voted(true)).unwrap();
+    let mut cluster = new_leader(&[(1, 2), (4, 3)]);
     let terms = terms_of(&cluster, 1);
     for said in [
         append(id(1, 2), 0, Few::one(run(5, 3, 1))),

@@ -7,10 +7,6 @@ use quorate_core::{
 
 use crate::{common::*, support::*};
 
-fn ids(ids: &[u64]) -> Vec<NodeId> {
-    ids.iter().copied().map(NodeId).collect()
-}
-
 /// From nodes 1 to 3, to nodes 1, 4 and 5.
 fn swap() -> MembershipChange {
     let ops = [ChangeOp::Remove, ChangeOp::Remove, ChangeOp::AddVoter, ChangeOp::AddVoter];

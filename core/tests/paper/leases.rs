@@ -88,7 +88,7 @@ fn expired_lease_falls_back_to_a_heartbeat_round() {
     cluster.now = end;
     assert_eq!(read(&mut cluster, 2), None);
     cluster.deliver();
-    assert!(outcome(&mut cluster, 1, 2).is_some(), "a round confirms it");
+    assert!(matches!(outcome(&mut cluster, 1, 2), Some(Outcome::Read { .. })), "a round confirms it");
 }
 
 /// diss. 6.4, step 1, holds for leases, too.

@@ -5,7 +5,7 @@ use quorate_core::{
     driver::{Screen, StateMismatch},
 };
 
-use crate::common::{Cluster, Disk, id};
+use crate::common::{Disk, id, led};
 
 /// Asks an empty node 3, which knows the voters 1 and 2, to vote for node 1. Node 2 judges the candidate's log as
 /// given. Returns whether the request then reaches the core.
@@ -51,8 +51,7 @@ fn a_joining_node_votes_for_a_log_that_the_voters_accept() {
 /// Mutation: lost-entries-go-unnoticed
 #[test]
 fn a_wiped_member_is_stopped_by_the_leaders_next_heartbeat() {
-    let mut cluster = Cluster::new(3);
-    cluster.elect(1);
+    let mut cluster = led(3);
     cluster.start(3, Disk::default());
     cluster.fire(1);
     let (from, _, heartbeat) = cluster.wire.iter().find(|(_, to, _)| *to == NodeId(3)).unwrap().clone();

@@ -1,19 +1,11 @@
 //! Changing the membership, one server at a time: §6; diss. 4.1, 4.2.
 
 use quorate_core::{
-    Body, ChangeError, ChangeOp, Few, LogId, Membership, MembershipChange, NodeId, Outcome, Rejected,
-    RequestId, RoleKind, Run, Term,
+    Body, ChangeError, ChangeOp, Few, LogId, Membership, NodeId, Outcome, Rejected, RequestId, RoleKind, Run,
+    Term,
 };
 
 use crate::{common::*, support::*};
-
-fn voters(ids: &[u64]) -> Membership {
-    Membership::of_voters(ids.iter().copied().map(NodeId))
-}
-
-fn change(ops: &[ChangeOp]) -> MembershipChange {
-    MembershipChange::new(ops.to_vec())
-}
 
 /// An entry with a membership.
 fn entry(term: u64, index: u64, membership: &Membership) -> Few<Run> {

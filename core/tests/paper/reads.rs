@@ -20,11 +20,8 @@ fn round_of(message: &Message) -> u64 {
 /// Mutation: no-noop
 #[test]
 fn new_leader_appends_a_no_op_entry() {
-    let mut cluster = impatient(3);
-    start_with(&mut cluster, 1, 1, &[(1, 2)]);
-    cluster.fire(1);
-    cluster.receive(2, 1, 2, voted(true)).unwrap();
-    assert_eq!(cluster.raft(1).last(), id(2, 3));
+    let mut cluster = new_leader(&[(1, 2)]);
+    assert_eq!(cluster.raft(1).last(), id(5, 3));
     let disk = cluster.node(1).disk.clone();
     let last = disk.log.iter().flat_map(Run::entries).last().unwrap();
     assert_eq!((last.kind, last.payload.len()), (EntryKind::Noop, 0));

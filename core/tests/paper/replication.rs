@@ -4,17 +4,6 @@ use quorate_core::{Batch, Body, Few, Input, LogId, Mode, Proposal, Token};
 
 use crate::{common::*, support::*};
 
-/// Node 1, new in term 5, with a log of which nobody knows yet what the others share.
-fn new_leader(parts: &[(u64, u64)]) -> Cluster {
-    let mut cluster = impatient(3);
-    start_with(&mut cluster, 1, 4, parts);
-    cluster.fire(1);
-    assert_eq!(term(&cluster, 1), 5);
-    cluster.wire.clear();
-    cluster.receive(2, 1, 5, voted(true)).unwrap();
-    cluster
-}
-
 // ---- the receiver ----
 
 /// §5.3: "If the follower does not find an entry in its log with the same index and term, then it refuses the new entries";
@@ -315,6 +304,7 @@ fn proposals_are_batched_into_one_append() {
         cluster.node(1).raft.step(now, Input::Propose(batch)).unwrap();
     }
     cluster.settle(1);
+    assert_eq!(on_wire(&cluster, is_append), [(1, 2), (1, 3)]);
     let appends: Vec<Body> = bodies_to(&mut cluster, 2).into_iter().filter(is_append).collect();
     assert_eq!(appends.len(), 1);
     assert_eq!(entries_of(&appends[0]).last().map(|(_, index)| *index), Some(end + 3));

@@ -6,10 +6,6 @@ use quorate_core::{
 
 use crate::{common::*, support::*};
 
-fn voters(ids: &[u64]) -> Membership {
-    Membership::of_voters(ids.iter().copied().map(NodeId))
-}
-
 fn install(last: LogId, membership: Membership) -> Body {
     Body::InstallSnapshot { snapshot: Box::new(Snapshot { last, membership }) }
 }

@@ -75,10 +75,7 @@ fn applies_only_committed_entries() {
 /// Mutation: next-from-the-beginning
 #[test]
 fn next_index_starts_after_the_leaders_last_entry() {
-    let mut cluster = impatient(3);
-    start_with(&mut cluster, 1, 3, &[(1, 2), (3, 3)]);
-    cluster.fire(1);
-    cluster.receive(2, 1, 4, voted(true)).unwrap();
+    let cluster = new_leader(&[(1, 2), (3, 3)]);
     for peer in [2, 3] {
         assert_eq!(
             (progress(&cluster, 1, peer).next_index, progress(&cluster, 1, peer).mode),
@@ -93,10 +90,7 @@ fn next_index_starts_after_the_leaders_last_entry() {
 /// Mutation: match-assumed
 #[test]
 fn match_index_starts_at_zero() {
-    let mut cluster = impatient(3);
-    start_with(&mut cluster, 1, 3, &[(1, 2), (3, 3)]);
-    cluster.fire(1);
-    cluster.receive(2, 1, 4, voted(true)).unwrap();
+    let cluster = new_leader(&[(1, 2), (3, 3)]);
     assert_eq!((progress(&cluster, 1, 2).match_index, progress(&cluster, 1, 3).match_index), (i(0), i(0)));
 }
 

@@ -1,6 +1,6 @@
 //! Helpers shared by these tests.
 
-use quorate_core::{Body, Event, Few, Index, LogId, Message, Outcome, PeerStatus, RoleKind, Run, Term};
+use quorate_core::{Body, Event, Few, Index, LogId, Message, PeerStatus, RoleKind, Run, Term};
 
 use crate::common::*;
 
@@ -62,26 +62,6 @@ pub(crate) fn candidate(size: u64) -> Cluster {
     cluster
 }
 
-/// Node 1 leads, and everything is where it should be.
-pub(crate) fn led(size: u64) -> Cluster {
-    led_with(size, |_| {})
-}
-
-pub(crate) fn led_with(size: u64, configure: fn(&mut quorate_core::Config)) -> Cluster {
-    let mut cluster = Cluster::with(size, configure);
-    cluster.elect(1);
-    cluster.wire.clear();
-    cluster
-}
-
-/// Node 1 follows node 2, in term 2, with five entries of term 2; so many of them are committed.
-pub(crate) fn follower(commit: u64) -> Cluster {
-    let mut cluster = Cluster::new(3);
-    cluster.receive(2, 1, 2, append(LogId::ZERO, commit, Few::one(run(2, 1, 5)))).unwrap();
-    cluster.wire.clear();
-    cluster
-}
-
 pub(crate) fn term(cluster: &Cluster, id: u64) -> u64 {
     cluster.raft(id).term().0
 }
@@ -117,16 +97,22 @@ pub(crate) fn start_with(cluster: &mut Cluster, id: u64, term: u64, parts: &[(u6
     cluster.start(id, Disk { hard_state, log: log_of(parts), ..Disk::default() });
 }
 
+/// Node 1 has just won term 5 with this log, and has no reply to its first appends yet.
+pub(crate) fn new_leader(parts: &[(u64, u64)]) -> Cluster {
+    let mut cluster = impatient(3);
+    start_with(&mut cluster, 1, 4, parts);
+    cluster.fire(1);
+    assert_eq!(term(&cluster, 1), 5);
+    cluster.wire.clear();
+    cluster.receive(2, 1, 5, voted(true)).unwrap();
+    cluster
+}
+
 /// Everything but what `kept` names is lost.
 pub(crate) fn only(
     kept: &'static [u64],
 ) -> impl Fn(quorate_core::NodeId, quorate_core::NodeId, &Message) -> bool {
     move |from, to, _| !kept.contains(&from.0) || !kept.contains(&to.0)
-}
-
-pub(crate) fn outcome(cluster: &mut Cluster, id: u64, token: u64) -> Option<Outcome> {
-    let outcomes = &cluster.node(id).outcomes;
-    outcomes.iter().find(|(of, _)| of.0 == token).map(|(_, outcome)| *outcome)
 }
 
 /// Every leader that `id` ever was.

@@ -8,8 +8,8 @@ pub mod on_disk;
 
 use bytes::Bytes;
 use quorate_core::{
-    EntryKind, GroupId, Incarnation, Index, Load, LoadId, Loaded, LogId, LogReader, Membership, NodeId,
-    Rebase, Snapshot, SnapshotInfo, SnapshotWriter, Snapshots, Store, Term, Write,
+    EntryKind, GroupId, HardState, Incarnation, Index, Load, LoadId, Loaded, LogId, LogReader, Membership,
+    NodeId, Rebase, Run, Snapshot, SnapshotInfo, SnapshotWriter, Snapshots, Store, Term, Write,
 };
 use quorate_storage_redb::{Error, Identity, RedbStore};
 
@@ -26,6 +26,16 @@ pub fn rebase(group: GroupId, incarnation: Incarnation, seq: u64, rebase: Rebase
     let mut write = write(group, incarnation, seq);
     write.rebase = Some(Box::new(rebase));
     write
+}
+
+/// Recovers `group`, and commits `run` with a hard state of its term as write 1.
+pub fn commit_first(store: &mut RedbStore, group: GroupId, vote: Option<NodeId>, run: Run) -> Incarnation {
+    let incarnation = store.recover(group).unwrap().incarnation;
+    let mut first = write(group, incarnation, 1);
+    first.hard_state = Some(HardState { term: run.term(), vote });
+    first.entries.push(run);
+    store.commit(&[first]).unwrap();
+    incarnation
 }
 
 pub fn id(term: u64, index: u64) -> LogId {

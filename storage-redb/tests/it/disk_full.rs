@@ -17,7 +17,7 @@ use quorate_core::{
 use quorate_runtime_tokio::conformance::Disk;
 use quorate_storage_redb::{Error, Options, RedbStore};
 
-use crate::common::{IDENTITY, hooked::Hooked, on_disk::OnDisk, read_log, voters, write};
+use crate::common::{IDENTITY, commit_first, hooked::Hooked, on_disk::OnDisk, read_log, voters, write};
 
 const GROUP: GroupId = GroupId(0);
 const INSIDE: &str = "QUORATE_TEST_DISK_FULL";
@@ -115,11 +115,7 @@ fn opens_on_a_disk_filled_by_partial_snapshots() {
     let groups = [(GROUP, voters(&[1, 2, 3]))];
     let mut store =
         RedbStore::create_on(Options::default(), OnDisk(disk.clone()), IDENTITY, &groups).unwrap();
-    let incarnation = store.recover(GROUP).unwrap().incarnation;
-    let mut first = write(GROUP, incarnation, 1);
-    first.hard_state = Some(HardState { term: Term(1), vote: None });
-    first.entries.push(commands(1, 1, 0));
-    store.commit(&[first]).unwrap();
+    commit_first(&mut store, GROUP, None, commands(1, 1, 0));
     let at = Snapshot { last: LogId::new(Term(1), Index(9)), membership: voters(&[1, 2, 3]) };
     let info = SnapshotInfo { snapshot: at.clone(), bytes: 1 << 20, checksum: 0 };
     let mut received = store.snapshots().receive(GROUP, &info).unwrap();

@@ -3,13 +3,15 @@
 use std::{fs, path::Path};
 
 use quorate_core::{
-    GroupId, HardState, Index, LogId, Membership, Rebase, Run, Snapshot, SnapshotInfo, SnapshotWriter,
-    Snapshots, Store, Term,
+    GroupId, Index, LogId, Membership, Rebase, Run, Snapshot, SnapshotInfo, SnapshotWriter, Snapshots, Store,
+    Term,
 };
 use quorate_runtime_tokio::conformance::Disk;
 use quorate_storage_redb::{Error, Identity, Inspection, Options, RedbStore};
 
-use crate::common::{IDENTITY, contents::Files, on_disk::OnDisk, publish, rebase, voters, write};
+use crate::common::{
+    IDENTITY, commit_first, contents::Files, on_disk::OnDisk, publish, rebase, voters, write,
+};
 
 fn ids(count: u64) -> Vec<(GroupId, Membership)> {
     (0..count).map(|id| (GroupId(id), voters(&[1, 3]))).collect()
@@ -21,11 +23,8 @@ fn snapshot(term: u64, index: u64) -> Snapshot {
 
 /// Three entries, a snapshot at 2 after which the log begins, and a transfer of one at 9 that was cut short.
 fn fill(store: &mut RedbStore, group: GroupId) {
-    let incarnation = store.recover(group).unwrap().incarnation;
-    let mut first = write(group, incarnation, 1);
-    first.hard_state = Some(HardState { term: Term(1), vote: None });
-    first.entries.push(Run::commands(Term(1), Index(1), &[b"one", b"two", b"thr"]).unwrap());
-    store.commit(&[first]).unwrap();
+    let entries = Run::commands(Term(1), Index(1), &[b"one", b"two", b"thr"]).unwrap();
+    let incarnation = commit_first(store, group, None, entries);
     publish(store, group, &snapshot(1, 2));
     store.commit(&[rebase(group, incarnation, 2, Rebase::Compact(snapshot(1, 2)))]).unwrap();
     let info = SnapshotInfo { snapshot: snapshot(1, 9), bytes: 200_000, checksum: 1 };

@@ -3,15 +3,15 @@
 use std::path::Path;
 
 use quorate_core::{
-    GroupId, HardState, Index, Membership, NodeId, Rebase, Recovered, Run, Snapshot, SnapshotReader,
-    Snapshots, Store, Term,
+    GroupId, Index, Membership, NodeId, Rebase, Recovered, Run, Snapshot, SnapshotReader, Snapshots, Store,
+    Term,
 };
 use quorate_runtime_tokio::conformance::{Disk, Left, Rng, Trace};
 use quorate_storage_redb::{
     ArchiveHeader, ArchiveReader, ArchiveWriter, Error, Identity, Options, RedbStore,
 };
 
-use crate::common::{IDENTITY, contents::Files, id, on_disk::OnDisk, publish, rebase, voters, write};
+use crate::common::{IDENTITY, commit_first, contents::Files, id, on_disk::OnDisk, publish, rebase, voters};
 
 const GROUPS: [GroupId; 2] = [GroupId(0), GroupId(7)];
 
@@ -46,11 +46,8 @@ fn node() -> Disk {
     let mut store =
         RedbStore::create_on(Options::default(), OnDisk(disk.clone()), IDENTITY, &groups).unwrap();
     for group in GROUPS {
-        let incarnation = store.recover(group).unwrap().incarnation;
-        let mut first = write(group, incarnation, 1);
-        first.hard_state = Some(HardState { term: Term(2), vote: Some(NodeId(1)) });
-        first.entries.push(Run::commands(Term(2), Index(1), &[b"x"; 4]).unwrap());
-        store.commit(&[first]).unwrap();
+        let entries = Run::commands(Term(2), Index(1), &[b"x"; 4]).unwrap();
+        let incarnation = commit_first(&mut store, group, Some(NodeId(1)), entries);
         let at = Snapshot { last: id(2, 3), membership: everyone() };
         publish(&store, group, &at);
         store.commit(&[rebase(group, incarnation, 2, Rebase::Compact(at))]).unwrap();

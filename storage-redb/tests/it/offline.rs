@@ -14,7 +14,9 @@ use quorate_storage_redb::{
     ArchiveHeader, ArchiveReader, ArchiveWriter, Error, Identity, Inspection, Inspector, Options, RedbStore,
 };
 
-use crate::common::{IDENTITY, contents::Files, hooked::Hooked, id, on_disk::OnDisk, rebase, voters, write};
+use crate::common::{
+    IDENTITY, commit_first, contents::Files, hooked::Hooked, id, on_disk::OnDisk, rebase, voters, write,
+};
 
 const GROUP: GroupId = GroupId(0);
 const NEW: Identity = Identity { cluster: 0xBEEF, node: NodeId(1) };
@@ -36,12 +38,9 @@ fn state(len: usize) -> Vec<u8> {
 /// A node with ten entries, a snapshot at the eighth, and a log that begins after the sixth.
 fn node(dir: &Path) -> RedbStore {
     let mut store = RedbStore::create(dir, IDENTITY, &[(GROUP, everyone())]).unwrap();
-    let incarnation = store.recover(GROUP).unwrap().incarnation;
-    let mut first = write(GROUP, incarnation, 1);
-    first.hard_state = Some(HardState { term: Term(2), vote: Some(NodeId(3)) });
     let commands: Vec<Vec<u8>> = (1..=10).map(|n| format!("command {n}").into_bytes()).collect();
-    first.entries.push(Run::commands(Term(2), Index(1), &commands).unwrap());
-    store.commit(&[first]).unwrap();
+    let entries = Run::commands(Term(2), Index(1), &commands).unwrap();
+    let incarnation = commit_first(&mut store, GROUP, Some(NodeId(3)), entries);
     publish(&store, 8, &state(200_000));
     store.commit(&[rebase(GROUP, incarnation, 2, Rebase::Compact(at(6)))]).unwrap();
     store
@@ -447,10 +446,8 @@ fn retains_the_configured_number_of_snapshots() {
         &[(GROUP, everyone())],
     )
     .unwrap();
-    let mut first = write(GROUP, store.recover(GROUP).unwrap().incarnation, 1);
-    first.hard_state = Some(HardState { term: Term(2), vote: None });
-    first.entries.push(Run::commands(Term(2), Index(1), &[b"x"; 10]).unwrap());
-    store.commit(&[first]).unwrap();
+    let entries = Run::commands(Term(2), Index(1), &[b"x"; 10]).unwrap();
+    commit_first(&mut store, GROUP, None, entries);
     for index in [2, 4, 6, 8] {
         publish(&store, index, b"state");
     }

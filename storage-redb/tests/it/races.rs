@@ -12,8 +12,8 @@ use std::{
 };
 
 use quorate_core::{
-    GroupId, HardState, Index, Load, LoadId, LogId, LogReader, Membership, NodeId, Rebase, Run, Snapshot,
-    SnapshotInfo, SnapshotWriter, Snapshots, Store, Term,
+    GroupId, Index, Load, LoadId, LogId, LogReader, Membership, NodeId, Rebase, Run, Snapshot, SnapshotInfo,
+    SnapshotWriter, Snapshots, Store, Term,
 };
 use quorate_runtime_tokio::conformance::Disk;
 use quorate_storage_redb::{
@@ -21,7 +21,7 @@ use quorate_storage_redb::{
 };
 
 use crate::common::{
-    IDENTITY,
+    IDENTITY, commit_first,
     hooked::Hooked,
     on_disk::{OnDisk, power_failure},
     publish, rebase, voters, write,
@@ -41,10 +41,8 @@ fn announced(term: u64, index: u64, bytes: &[u8]) -> SnapshotInfo {
 fn store(disk: &Disk, options: Options) -> RedbStore {
     let groups = [(GROUP, voters(&[1, 2, 3]))];
     let mut store = RedbStore::create_on(options, OnDisk(disk.clone()), IDENTITY, &groups).unwrap();
-    let mut first = write(GROUP, store.recover(GROUP).unwrap().incarnation, 1);
-    first.hard_state = Some(HardState { term: Term(1), vote: None });
-    first.entries.push(Run::commands(Term(1), Index(1), &[vec![7; 100]]).unwrap());
-    store.commit(&[first]).unwrap();
+    let entries = Run::commands(Term(1), Index(1), &[vec![7; 100]]).unwrap();
+    commit_first(&mut store, GROUP, None, entries);
     store
 }
 

@@ -12,7 +12,7 @@ use quorate_core::{
 };
 use quorate_storage_redb::{Error, Identity, Inspection, Misfit, Options, RedbStore};
 
-use crate::common::{IDENTITY, id, on_disk::OnDisk, publish, voters, write};
+use crate::common::{IDENTITY, commit_first, id, on_disk::OnDisk, publish, voters, write};
 
 const GROUP: GroupId = GroupId(0);
 
@@ -190,11 +190,8 @@ fn rejects_unknown_and_duplicate_groups() {
 fn with_log() -> (RedbStore, Incarnation) {
     let groups = [(GROUP, voters(&[1, 2, 3]))];
     let mut store = RedbStore::create_on(Options::default(), OnDisk::new(), IDENTITY, &groups).unwrap();
-    let incarnation = store.recover(GROUP).unwrap().incarnation;
-    let mut first = write(GROUP, incarnation, 1);
-    first.entries.push(Run::commands(Term(2), Index(1), &[b"a", b"b", b"c"]).unwrap());
-    first.hard_state = Some(HardState { term: Term(2), vote: Some(NodeId(1)) });
-    store.commit(&[first]).unwrap();
+    let entries = Run::commands(Term(2), Index(1), &[b"a", b"b", b"c"]).unwrap();
+    let incarnation = commit_first(&mut store, GROUP, Some(NodeId(1)), entries);
     publish(&store, GROUP, &at(id(2, 2)));
     (store, incarnation)
 }

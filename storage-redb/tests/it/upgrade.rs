@@ -9,7 +9,7 @@ use quorate_core::{
 use quorate_storage_redb::{Error, Inspection, Options, RedbStore};
 use tempfile::TempDir;
 
-use crate::common::{IDENTITY, voters, write};
+use crate::common::{IDENTITY, commit_first, voters, write};
 
 const FILE: &str = "quorate.store";
 
@@ -76,8 +76,7 @@ fn upgrades_a_version_1_store() {
 }
 
 #[test]
-fn upgrades_a_version_2_store_and_remembers_removed_groups()
-{
+fn upgrades_a_version_2_store_and_remembers_removed_groups() {
     let dir = written_by(2);
     let inspection = Inspection::of(dir.path()).unwrap();
     assert!(inspection.is_sound() && inspection.removed.is_empty(), "{inspection:?}");
@@ -134,10 +133,8 @@ fn upgrades_a_version_3_store_without_a_journal() {
     let dir = tempfile::tempdir().unwrap();
     let (group, options) = (GroupId(0), Options::default().journal_bytes(0));
     let mut store = RedbStore::create_with(options, dir.path(), IDENTITY, &[(group, voters(&[1]))]).unwrap();
-    let mut first = write(group, store.recover(group).unwrap().incarnation, 1);
-    first.hard_state = Some(HardState { term: Term(2), vote: None });
-    first.entries.push(Run::commands(Term(2), Index(1), &[b"one"]).unwrap());
-    store.commit(&[first]).unwrap();
+    let entries = Run::commands(Term(2), Index(1), &[b"one"]).unwrap();
+    commit_first(&mut store, group, None, entries);
     store.close().unwrap();
     rewrite_as(3, dir.path());
     for _life in 0..2 {
