@@ -43,7 +43,7 @@ Examples:
 
 Exit codes:
   0  success (a missing key is an empty result, not a failure)
-  1  failure; nothing was changed
+  1  failure, and nothing was changed; or a check found a problem
   2  invalid usage
   3  a write was sent, but its outcome is unknown: check whether it took
      effect before retrying

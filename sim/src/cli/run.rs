@@ -129,7 +129,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
             }
         }
         for count in Count::ALL.iter().filter(|count| summary.counts[**count] == 0) {
-            if is_model && count.is_expected_in(args.profile) {
+            if is_model && summary.violation.is_none() && count.is_expected_in(args.profile) {
                 eprintln!("never exercised: {}", count.name());
             }
         }

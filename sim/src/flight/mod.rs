@@ -30,8 +30,8 @@
 //!
 //! After a recording that was cut off, D3 only requires the entries that were both durable and committed.
 //!
-//! Not checked: R2 (no clock is known to be right), R3 to R5, X1 and the state machine, D5 and D6 (the real
-//! contents of a disk), and liveness.
+//! Not checked: R2 (no clock is known to be right), R3 to R5, X1 and the state machine, the real
+//! contents of a disk, and liveness.
 //!
 //! # The driver's side of the contract
 //!

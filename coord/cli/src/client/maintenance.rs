@@ -19,8 +19,8 @@ Examples:
   quorate move-leader 2                    transfer to the member with this id or name";
 
 const ALARM: &str = "\
-NOSPACE: the store has reached its quota and refuses new data. Free space
-(`quorate compact`, `quorate defrag`), then disarm the alarm.
+NOSPACE: the store has reached its quota and refuses new data. Delete keys, run
+`quorate compact` (and on etcd, `quorate defrag`), then disarm the alarm.
 CORRUPT: a member's data differs from the others'; see `quorate hash --cluster`.
 
 Examples:

@@ -39,9 +39,9 @@ same directory resumes the cluster with its data.
 
 Clients are served on 127.0.0.1, ports 2379, 2389, 2399 and so on, without TLS, and
 without authentication until `quorate auth enable`. Each node uses its client port
-plus one for peers, which share a secret, plus two for
-metrics, three for SQS, four for Redis and, with --dns, five for DNS. The last three
-stay off if their port is in use. The web console is at /ui on the client port.
+plus one for peers, which share a secret, plus two for metrics, three for SQS, four
+for Redis and, with --dns, five for DNS. The last three stay off if their port is in
+use. The web console is at /ui on the client port.
 
 Node N logs to DIR/node-N/log (rotated to log.1; 8 MiB each). DIR/node-N/node.toml
 is a configuration for `quorate serve`, without the SQS, Redis and DNS listeners.

@@ -345,7 +345,7 @@ fn space(facts: &Facts, found: &mut Found) {
         Ok(alarms) => {
             for (member, alarm) in alarms {
                 found.problem("alarm", format!("alarm {alarm} of member {member}"), match *alarm {
-                    "NOSPACE" => "Free space with `quorate compact` and `quorate defrag --cluster`, then run `quorate alarm disarm`.",
+                    "NOSPACE" => "Delete keys, run `quorate compact` (on etcd, also `quorate defrag --cluster`), then `quorate alarm disarm`.",
                     "CORRUPT" => "`quorate hash --cluster` shows which member differs. Replace it, then run `quorate alarm disarm`.",
                     _ => "Clear it with `quorate alarm disarm`.",
                 });
@@ -363,7 +363,7 @@ fn space(facts: &Facts, found: &mut Found) {
             found.problem(
                 "room",
                 format!("{} uses {used} of its {quota} quota", describe(node)),
-                "Writes fail at the quota. Discard history with `quorate compact`, then run `quorate defrag --cluster`.",
+                "Writes fail at the quota. Delete keys, and run `quorate compact` (on etcd, also `quorate defrag --cluster`).",
             );
         }
     }

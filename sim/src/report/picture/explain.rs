@@ -178,17 +178,6 @@ const EXPLAINED: &[Explained] = &[
     ),
     explained("D4", "A node stops after its disk fails.", "Check what the node did after the failure."),
     explained(
-        "D5",
-        "An unacknowledged torn tail may be dropped. A corrupt entry that was acknowledged is never dropped, \
-         voted with or acknowledged again.",
-        "Check what the node acknowledged before the corruption, and what it did at its next start.",
-    ),
-    explained(
-        "D6",
-        "A full disk acknowledges no partial write, and work resumes when space is available.",
-        "Check the failed write and the messages that depended on it.",
-    ),
-    explained(
         "T1",
         "Each request is resolved once and correctly: done, refused or unknown.",
         "Search for its token to see where it was submitted, how it was resolved, and whether it is in the \

@@ -130,7 +130,7 @@ settings! {
         limit_connections: usize = "10000", one("COUNT", values::number::<usize>), key = "limits.connections";
         /// Key requests and lease grants in flight
         limit_requests: usize = "2048", one("COUNT", values::number::<usize>), key = "limits.requests";
-        /// Streams of each kind, and lock and election waiters
+        /// Streams of each kind, long polls, and lock and election waiters
         limit_streams: usize = "50000", one("COUNT", values::number::<usize>), key = "limits.streams";
         /// Watches
         limit_watches: usize = "100000", one("COUNT", values::number::<usize>), key = "limits.watches";
