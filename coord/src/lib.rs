@@ -41,8 +41,6 @@ mod pages {
     struct Client;
     #[doc = include_str!("../docs/guide.md")]
     struct Guide;
-    #[doc = include_str!("../docs/migration.md")]
-    struct Migration;
     #[doc = include_str!("../docs/transactions.md")]
     struct Transactions;
 }
