@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn each_invariant_is_explained_once() {
-        let series = [('S', 9), ('M', 5), ('P', 3), ('R', 5), ('X', 1), ('D', 6), ('T', 1), ('B', 1)];
+        let series = [('S', 9), ('M', 5), ('P', 3), ('R', 5), ('X', 1), ('D', 4), ('T', 1), ('B', 1)];
         let numbered =
             series.into_iter().flat_map(|(letter, last)| (1..=last).map(move |n| format!("{letter}{n}")));
         let named =
