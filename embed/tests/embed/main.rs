@@ -17,6 +17,7 @@ mod propose;
 mod released;
 mod seats;
 mod shapes;
+mod simulation;
 mod single;
 mod support;
 mod tables;

@@ -1,7 +1,5 @@
 //! Integration tests of the simulator.
 
-#[cfg(feature = "embed")]
-mod app;
 mod coord;
 mod drawn;
 #[cfg(feature = "real")]

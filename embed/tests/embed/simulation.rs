@@ -1,4 +1,6 @@
 //! Simulations of a service in its own types. `.ci/seats` plants the mistakes that need faults in a whole example.
+//!
+//! They are not among the simulator's own tests, because those are optimized, which takes a minute for each service.
 
 use std::{
     fmt::Debug,
