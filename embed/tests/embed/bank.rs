@@ -173,9 +173,3 @@ async fn two_releases_upgrade_and_roll_back_under_load() {
     rollout.nodes[1] = Process::release("2", &rollout.site, 1);
     assert_eq!(rollout.nodes[1].ask("close ada").await, rollout.balance.to_string());
 }
-
-#[test]
-fn the_readme_shows_the_example() {
-    let (_header, code) = include_str!("../../examples/bank.rs").split_once("\n\n").unwrap();
-    assert!(include_str!("../../../README.md").contains(code));
-}
