@@ -144,7 +144,9 @@ pub(crate) fn run_observed(
     #[cfg(feature = "real")]
     if custom.stack == Stack::Real {
         // This lets the compiler leave the real stack out of the unit tests, which saves minutes.
-        assert!(!cfg!(test), "tests of the real stack belong in `tests/it`");
+        if cfg!(test) {
+            unreachable!("tests of the real stack belong in `tests/it`");
+        }
         return real::run(options, custom, trace);
     }
     let ended =
