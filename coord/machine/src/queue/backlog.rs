@@ -170,6 +170,11 @@ impl Backlog {
         Some(Message { payload, delivery: self.delivery(sequence) })
     }
 
+    /// Returns whether `number` is the sequence number or the position of a message. 0 is neither.
+    pub(super) fn uses(&self, number: u64) -> bool {
+        self.get(number).is_some() || self.positions.get(&number).is_some()
+    }
+
     const fn trees(&self) -> [&Tree<u64, Payload>; 3] {
         [&self.fresh, &self.hidden, &self.returned]
     }

@@ -70,7 +70,7 @@ impl Queues {
                 let timer = timer.map(Timer::from);
                 let delivery = Delivery { receives, first_received_ms, timer, position, attempt };
                 let inserted = self.edit(&current?, |queue| {
-                    let is_new = queue.backlog.get(sequence).is_none();
+                    let is_new = !queue.backlog.uses(sequence) && !queue.backlog.uses(position);
                     is_new.then(|| queue.backlog.insert(sequence, Message { payload, delivery }))
                 });
                 inserted.ok()??;
@@ -95,4 +95,29 @@ fn is_valid(queue: &QueueInfo) -> bool {
     let blank = QueueInfo { settings: None, tags: Vec::new(), annotations: Vec::new(), ..queue.clone() };
     let created = check::changed(&blank, &QueueChange { settings, tags, annotations, dead_letter_arn });
     check::name(&queue.name).is_ok() && created.as_ref() == Ok(queue)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns whether a queue of two messages, each a sequence number and a position, can be restored.
+    fn restores(messages: [(u64, u64); 2]) -> bool {
+        let blank = QueueInfo { name: "jobs".into(), ..QueueInfo::default() };
+        let queue = check::changed(&blank, &QueueChange::default()).unwrap();
+        let message = |(sequence, position)| MessageRecord { sequence, position, ..MessageRecord::default() };
+        let mut records = vec![Record::LastSequence(9), Record::Queue(queue)];
+        records.extend(messages.map(message).map(Record::Message));
+        let mut queues = Queues::default();
+        records.into_iter().all(|record| queues.restore(QueueRecord { record: Some(record) }).is_some())
+    }
+
+    #[test]
+    fn restore_rejects_a_number_that_is_used_twice() {
+        assert!(restores([(1, 0), (2, 0)]));
+        assert!(restores([(1, 4), (2, 3)]));
+        for messages in [[(1, 0), (1, 0)], [(1, 3), (2, 3)], [(1, 2), (2, 0)], [(2, 0), (1, 2)]] {
+            assert!(!restores(messages), "{messages:?}");
+        }
+    }
 }
