@@ -172,8 +172,7 @@ async fn mutual_tls_verifies_both_certificates() {
     let Some(cluster) = Cluster::etcd(1, "https", &more) else { return };
     let [cert, key] = ["client.pem", "client.key"].map(|name| fs::read(file(name)).unwrap());
     let connect = |tls: Tls| async {
-        let client =
-            Options::new().tls(tls).timeout(Duration::from_millis(500)).connect(cluster.urls()).await?;
+        let client = Options::new().tls(tls).timeout(Duration::from_secs(2)).connect(cluster.urls()).await?;
         client.run(StatusRequest {}).await.map(drop)
     };
     let good = Tls::new().ca(ca.pem()).identity(cert.clone(), key.clone());
@@ -188,7 +187,7 @@ async fn mutual_tls_verifies_both_certificates() {
     for untrusted in
         [Tls::new().ca(stranger.pem()).identity(cert, key), good.clone().server_name("elsewhere")]
     {
-        // On a busy machine, the short timeout can expire before the first handshake.
+        // On a busy machine, the timeout can expire before the first handshake.
         until("the server's certificate is rejected", Duration::from_secs(30), async || {
             let error = connect(untrusted.clone()).await.unwrap_err();
             matches!(error, Error::Unavailable(why) if why.contains("certificate"))

@@ -92,6 +92,8 @@ async fn a_waiter_rejoins_the_queue_after_an_outage(cluster: &Cluster) {
     waiting(&other, "a/", 2).await;
     // The key exists before the waiter knows it. The waiter then opens a second connection, for watches and renewals.
     until("the waiter has joined the queue", LONG, async || proxy.made() >= 2).await;
+    // If joining is slow, the first renewal opens that connection before the response arrives.
+    sleep(limit / 4).await;
     // The outage outlasts the waiter's lease, and then a request timeout.
     proxy.set(Way::Silent);
     waiting(&other, "a/", 1).await;

@@ -173,8 +173,8 @@ async fn a_cluster_forms_while_a_peer_name_does_not_resolve() {
     for node in &mut cluster.nodes {
         // The newline leaves `listen-peer` unchanged.
         let peer = |host: &str| format!("\npeer = \"{host}:{third}\"");
-        // Names under .invalid never resolve (RFC 6761), so the first two nodes wait for the third to dial.
-        let host = if node.id == 3 { "localhost" } else { "node-3.invalid" };
+        // A name with an empty label fails without a DNS query, so the first two nodes wait for the third to dial.
+        let host = if node.id == 3 { "localhost" } else { "node-3..invalid" };
         node.edit_config(|config| config.replace(&peer("127.0.0.1"), &peer(host)));
     }
     cluster.nodes[0].start();

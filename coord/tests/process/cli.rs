@@ -117,18 +117,24 @@ async fn a_dead_endpoint_is_skipped_and_a_dead_cluster_is_reported() {
     assert_eq!(quorate_with("", &["status", "--endpoints", &all]).status.code(), Some(1));
 }
 
+/// Returns an endpoint on which nothing listens.
+fn closed() -> String {
+    format!("http://127.0.0.1:{}", free_ports(1))
+}
+
 #[test]
 fn a_connection_failure_is_reported_before_the_timeout() {
-    let output = quorate_with("", &["put", "a", "1", "--timeout", "3", "--endpoints", "127.0.0.1:1"]);
+    let url = closed();
+    let output = quorate_with("", &["put", "a", "1", "--timeout", "3", "--endpoints", &url]);
     let said = String::from_utf8(output.stderr).unwrap();
     let (early, late) = said.split_once("error: ").unwrap();
-    assert!(early.starts_with("no answer yet: http://127.0.0.1:1: ") && early.lines().count() == 1, "{said}");
-    assert!(late.starts_with("http://127.0.0.1:1: ") && late.lines().count() == 1, "{said}");
+    assert!(early.starts_with(&format!("no answer yet: {url}: ")) && early.lines().count() == 1, "{said}");
+    assert!(late.starts_with(&format!("{url}: ")) && late.lines().count() == 1, "{said}");
 }
 
 #[test]
 fn an_unreachable_cluster_is_not_reported_as_a_held_lock() {
-    let args = ["lock", "a", "--wait", "0.2", "--timeout", "1", "--endpoints", "127.0.0.1:1"];
+    let args = ["lock", "a", "--wait", "0.2", "--timeout", "1", "--endpoints", &closed()];
     let message = failed(&quorate_with("", &args));
     assert!(message.contains("is the cluster running?"), "{message}");
 }
@@ -176,7 +182,7 @@ async fn usage_errors_exit_with_2_and_bench_reports_its_results() {
     assert!(report["latency_ms"]["p50"].as_f64().unwrap() <= report["latency_ms"]["max"].as_f64().unwrap());
     let count = quorate_with("", &["get", "bench/", "--prefix", "--count-only", "--endpoints", &endpoint]);
     assert_eq!(ok(count), "50\n");
-    let message = failed(&quorate_with("", &["bench", "put", "--endpoints", "127.0.0.1:1"]));
+    let message = failed(&quorate_with("", &["bench", "put", "--endpoints", &closed()]));
     assert!(message.contains("is the cluster running?"), "{message}");
 }
 

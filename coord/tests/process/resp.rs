@@ -137,7 +137,7 @@ async fn a_stalled_large_request_is_dropped_and_an_idle_client_is_not() {
 }
 
 #[tokio::test]
-async fn a_pipeline_shares_commits_and_a_transaction_is_atomic() {
+async fn a_pipeline_shares_commits_and_multi_defers_commands_until_exec() {
     let cluster = start("").await;
     let (node, mut client) = (&cluster.nodes[0], Client::new(&cluster.nodes[0]));
     let before = log_index(node).await;

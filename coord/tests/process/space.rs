@@ -20,18 +20,18 @@ async fn put(node: &Node, key: &str, bytes: usize) -> Result<i64, Status> {
 async fn defragment_shrinks_the_file_under_load_and_the_quota_holds() {
     let mut cluster = Cluster::make(1);
     let node = &mut cluster.nodes[0];
-    node.configure("", "[snapshots]\nentries = 100\nkeep-entries = 1\n");
+    // The first snapshot comes during the small writes, so the log still has every large one when it is measured.
+    node.configure("", "[snapshots]\nentries = 300\nkeep-entries = 1\n");
     node.start_with(&["--quota-backend-bytes", "8000000"]);
     cluster.wait_for_leader().await;
     let node = &cluster.nodes[0];
     let mut last = 0;
     for _ in 0..120 {
         last = put(node, "a", 200_000).await.unwrap_or(last);
-        // What is superseded counts until it is forgotten.
+        // Old revisions count against the quota until they are compacted.
         let compact = CompactionRequest { revision: last, physical: false };
         let _nothing_new = node.kv().compact(compact).await;
     }
-    node.logged(&["snapshot taken"]).await;
 
     let file = node.data().join("quorate.store");
     let len = || fs::metadata(&file).unwrap().len();
@@ -43,7 +43,7 @@ async fn defragment_shrinks_the_file_under_load_and_the_quota_holds() {
         }
     };
     let shrinks = until("the file is shorter", LIMIT, async || {
-        // The log is cut piece by piece.
+        // The log is compacted in several steps.
         MaintenanceClient::new(node.channel()).defragment(DefragmentRequest {}).await.unwrap();
         len() < before / 4
     });
@@ -59,7 +59,7 @@ async fn defragment_shrinks_the_file_under_load_and_the_quota_holds() {
     let status = node.status().await.unwrap();
     assert_eq!(status.db_size_quota, 8_000_000);
     assert_eq!(status.errors, ["memberID:1 alarm:NOSPACE "]);
-    // Killed and started again, it remembers.
+    // The alarm survives a crash.
     let node = &mut cluster.nodes[0];
     node.kill();
     node.start();

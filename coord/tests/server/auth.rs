@@ -1,6 +1,6 @@
 //! Authentication and tokens, on one node and on three.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use quorate_coord::{
     machine::Machine,
@@ -14,17 +14,20 @@ use quorate_coord::{
             AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest, AuthenticateRequest,
             CompactionRequest, HashKvRequest, HashRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
             MemberListRequest, MemberRemoveRequest, PutRequest, RangeRequest, SnapshotRequest, StatusRequest,
-            WatchRequest, auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient,
-            watch_client::WatchClient, watch_request::RequestUnion,
+            WatchRequest, auth_client::AuthClient, lease_client::LeaseClient, watch_client::WatchClient,
+            watch_request::RequestUnion,
         },
         v3electionpb::{LeaderRequest, election_client::ElectionClient},
     },
 };
 use quorate_core::NodeId;
 use quorate_runtime_tokio::MemoryNetwork;
-use tokio::{net::TcpListener, task::JoinSet, time::sleep};
+use tokio::{
+    net::TcpListener,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 use tonic::{Code, Request, Status, transport::Channel};
-use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use crate::{
     support::{Served, alone, bytes, get, leader, op, put, serve_at, start, stop, txn, within},
@@ -326,16 +329,11 @@ async fn a_token_is_valid_on_a_node_that_lags_behind_its_user() {
     auth.user_add(with(&root, user("bob", "bob"))).await.unwrap();
     auth.user_grant_role(with(&root, grant("bob", "a"))).await.unwrap();
     let bob = login(&mut auth, "bob", "bob").await.unwrap();
-    let channel = far.channel().await;
-    let mut kv = KvClient::new(channel.clone());
-    let heal = async {
-        // The connection is ordered, so this response shows that the node has received the read.
-        let check = HealthCheckRequest { service: "etcdserverpb.KV".to_owned() };
-        HealthClient::new(channel).check(check).await.unwrap();
-        network.heal();
-    };
-    let (read, ()) = tokio::join!(within(kv.range(with(&bob, stale))), heal);
-    read.unwrap();
+    let mut kv = far.kv().await;
+    let mut read = pin!(kv.range(with(&bob, stale)));
+    assert!(timeout(Duration::from_millis(50), &mut read).await.is_err(), "the read waits for the leader");
+    network.heal();
+    within(read).await.unwrap();
     far.kv().await.put(with(&bob, put("a", "2"))).await.unwrap();
     stop(nodes).await;
 }

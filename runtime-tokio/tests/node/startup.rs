@@ -86,7 +86,7 @@ async fn cancelled_group_start_leaks_nothing_and_can_be_retried() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn opening_group_does_not_block_shutdown() {
     let (held, group) = (Arc::new(()), GroupId(1));
-    let slow = Faulty::slow(MemoryStore::default(), OPENS_IN, &held);
+    let slow = Faulty::slow(MemoryStore::default(), 10 * OPENS_IN, &held);
     let host = Host::builder(ONE).start(slow).unwrap();
     within(host.create(group, Membership::of_voters([ONE]))).await.unwrap();
     let start = async { host.group(group).start(Words::default()).await.map(|_| ()) };

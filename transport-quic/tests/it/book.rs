@@ -191,9 +191,12 @@ async fn hanging_lookup_does_not_block_other_addresses() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logs_unusable_addresses() {
     let cluster = Cluster::of(2);
-    let a = quiet(&cluster, 1, cluster.addresses[0].1);
+    let mut options = cluster.options(1);
+    options.peers.clear();
+    options.resolver = Resolver::new(|_, _| async { Err(std::io::Error::other("no such host")) });
+    let a = Node::start(&options);
     for (address, why) in [
-        ("no-such-host.invalid:1".into(), "no-such-host.invalid:1"),
+        ("node-2.example:1".into(), "no such host"),
         (format!("[::1]:{}", cluster.addresses[1].1.port()), "one is IPv4, the other IPv6"),
     ] {
         let address: PeerAddress = address.parse().unwrap();

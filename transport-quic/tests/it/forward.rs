@@ -178,7 +178,7 @@ async fn full_request_queue_fails_as_busy() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timeout_in_the_request_queue_fails_as_busy() {
-    let (a, b) = pair(|limits| (limits.forwards, limits.forward_timeout) = (1, Duration::from_secs(2))).await;
+    let (a, b) = pair(|limits| (limits.forwards, limits.forward_timeout) = (1, Duration::from_secs(4))).await;
     let held = tokio::spawn(a.transport.forward(SILENT, b.id, "x".into()));
     eventually("the first request arrives", || *b.inbox.requests.borrow() == 1).await;
     let result = within("it ends", a.transport.forward(GROUP, b.id, "ab".into())).await;
