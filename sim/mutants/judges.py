@@ -92,10 +92,12 @@ class Store:
         return ["test", "--no-run", "-p", "quorate-storage-redb", "--lib", "--test", "it"]
 
     def failure(self, build: Build, mutant: Mutant) -> str | None:
-        for name in mutant.words("tests"):
-            target, module = ("quorate_storage_redb", "::") if name == "lib" else ("it", f"{name}::")
-            if failed := failed_test(build, target, ("--include-ignored", module), seconds=240):
-                return failed
+        # The ignored tests are slow, and few mutants need them.
+        for flags in ((), ("--include-ignored",)):
+            for name in mutant.words("tests"):
+                target, module = ("quorate_storage_redb", "::") if name == "lib" else ("it", f"{name}::")
+                if failed := failed_test(build, target, (*flags, module), seconds=240):
+                    return failed
         return None
 
 
