@@ -177,7 +177,10 @@ def replay_event_loop(build: Build) -> subprocess.CompletedProcess[str]:
                     with contextlib.suppress(subprocess.TimeoutExpired):
                         execute(build, "event_loop", [nodes, "register"], seconds=5)
                     time.sleep(0.75)
-        return execute(build, "quorate-sim", ["flight", *stores.values()], seconds=60)
+        # Built apart from the example: selecting an example enables dev-dependencies, and so every feature.
+        simulator = ["cargo", "run", "--quiet", "-p", "quorate-sim", "--no-default-features", "--"]
+        command = [*simulator, "flight", *stores.values()]
+        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
 class Flight:
@@ -187,8 +190,7 @@ class Flight:
         return "rule" in mutant.header
 
     def cargo(self, mutants: Sequence[Mutant]) -> list[str]:
-        example = ["-p", "quorate-storage-redb", "--example", "event_loop"]
-        return ["build", *example, "-p", "quorate-sim", "--bin", "quorate-sim", "--no-default-features"]
+        return ["build", "-p", "quorate-storage-redb", "--example", "event_loop"]
 
     def failure(self, build: Build, mutant: Mutant) -> str | None:
         done = replay_event_loop(build)
