@@ -180,7 +180,7 @@ def replay_event_loop(build: Build) -> subprocess.CompletedProcess[str]:
         # Built apart from the example: selecting an example enables dev-dependencies, and so every feature.
         simulator = ["cargo", "run", "--quiet", "-p", "quorate-sim", "--no-default-features", "--"]
         command = [*simulator, "flight", *stores.values()]
-        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=1800, check=False)
 
 
 class Flight:
