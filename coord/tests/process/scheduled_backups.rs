@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    common::{CLUSTER, Cluster, quorate, until},
+    common::{CLUSTER, Cluster, quorate, until, until_some},
     metrics::scrape,
     program::output_of,
 };
@@ -44,8 +44,8 @@ async fn the_schedule_continues_across_restarts_and_deletes_only_its_own_oldest_
     // The newest backup is two hours old, so none is due.
     cluster.nodes[0].start_with(&flags("--backup-interval=3h"));
     cluster.wait_for_leader().await;
-    until("the age is that of the newest file", LIMIT, async || age() >= 7200.0).await;
-    let first = age();
+    let first = until_some("the age is exported", LIMIT, async || scrape(port).remove(AGE)).await;
+    assert!(first >= 7200.0, "a restart reset the age to {first} s");
     until("the age grows", LIMIT, async || age() > first).await;
     cluster.nodes[0].stop("TERM");
     assert_eq!(names(&dir).len(), 6);
@@ -60,6 +60,17 @@ async fn the_schedule_continues_across_restarts_and_deletes_only_its_own_oldest_
     let [new] = &left[..] else { panic!("{left:?}") };
     assert_eq!(fs::metadata(dir.join(new)).unwrap().permissions().mode() & 0o777, 0o600);
     output_of(quorate().arg("inspect").arg(dir.join(new)));
+}
+
+#[tokio::test]
+async fn the_age_counts_from_the_start_if_no_backup_can_be_taken() {
+    let mut cluster = Cluster::manual(3);
+    let (dir, port) = (cluster.dir.path().join("backups"), cluster.nodes[0].port + 2);
+    let node = &mut cluster.nodes[0];
+    node.start_with(&[&format!("--metrics=127.0.0.1:{port}"), "--backup-dir", dir.to_str().unwrap()]);
+    node.logged(&["serving metrics"]).await;
+    until("the age grows", LIMIT, async || scrape(port).remove(AGE).is_some_and(|age| age >= 1.0)).await;
+    assert!(names(&dir).is_empty());
 }
 
 #[tokio::test]
