@@ -77,10 +77,14 @@ impl Inner {
         Some(Standing {
             is_active: self.measured.is_active && sponsor.as_ref().is_none_or(|it| it.has_leader()),
             origin: self.state.origin,
-            is_serving: sponsor.is_some(),
+            is_serving: self.measured.is_serving || sponsor.is_some(),
             has_yielded: self.state.rival.is_some(),
             ..self.measured
         })
+    }
+
+    fn recent_callers(&self) -> impl Iterator<Item = &Address> {
+        self.callers.iter().filter(|(_, at)| at.elapsed() < CALLER_LIFETIME).map(|(address, _)| address)
     }
 }
 
@@ -224,9 +228,16 @@ impl Presence {
 
     /// Returns the members of other clusters that have recently expected one of their own at this address.
     pub(super) fn callers(&self) -> Vec<Address> {
-        let inner = self.lock();
-        let recent = inner.callers.iter().filter(|(_, at)| at.elapsed() < CALLER_LIFETIME);
-        recent.map(|(address, _)| address.clone()).collect()
+        self.lock().recent_callers().cloned().collect()
+    }
+
+    /// Starts to report that this node serves. Returns `false` if it has a caller that is not in `known`, the callers
+    /// from before its last probes: that one may have answered before it was ready, and since decided to serve too.
+    pub(super) fn begin_serving(&self, known: &[Address]) -> bool {
+        let mut inner = self.lock();
+        let knows_all = inner.recent_callers().all(|caller| known.contains(caller));
+        inner.measured.is_serving = knows_all;
+        knows_all
     }
 
     /// Asks each address for its status, concurrently.

@@ -156,7 +156,7 @@ pub(super) struct Standing {
     pub(super) origin: u64,
     #[prost(uint64, tag = "4")]
     pub(super) members: u64,
-    /// The node's start has returned.
+    /// The node's start has returned, or is about to.
     #[prost(bool, tag = "5")]
     pub(super) is_serving: bool,
     /// The node has stopped serving because of another cluster.

@@ -51,17 +51,13 @@ pub(super) async fn respond(presence: &Presence, request: Bytes) -> Result<Respo
 }
 
 async fn answer_probe(presence: &Presence, caller: &Caller) -> Status {
+    // This comes first, so that a caller who hears that this node does not serve yet is known by the time it does.
+    note_caller(&mut presence.lock(), caller);
     let mut status = status(&presence.settings, &presence.lock());
     status.wall_time = presence.wall_time();
     let Ok(address) = Address::parse(&caller.address) else { return status };
     status.knows_caller = presence.contacts().contains(&address);
-    if caller.cluster != status.cluster {
-        if caller.expects_member {
-            note_caller(&mut presence.lock(), address);
-        }
-        return status;
-    }
-    if caller.id == 0 {
+    if caller.cluster != status.cluster || caller.id == 0 {
         return status;
     }
     // A node without a usable store answers too, because it may need the caller for a quorum.
@@ -94,9 +90,14 @@ async fn answer_probe(presence: &Presence, caller: &Caller) -> Status {
     status
 }
 
-fn note_caller(inner: &mut Inner, address: Address) {
+/// Remembers a member of another cluster that expects one of its own here.
+fn note_caller(inner: &mut Inner, caller: &Caller) {
     inner.callers.retain(|_, at| at.elapsed() < CALLER_LIFETIME);
-    if inner.callers.len() < MAX_PEERS {
+    let is_foreign = caller.expects_member && caller.cluster != inner.state.cluster;
+    if is_foreign
+        && inner.callers.len() < MAX_PEERS
+        && let Ok(address) = Address::parse(&caller.address)
+    {
         inner.callers.insert(address, Instant::now());
     }
 }

@@ -44,8 +44,9 @@ pub(super) async fn settle<M: Registry>(presence: &Presence, raft: &Node<M>) -> 
         let recorded = presence.state().rival.and_then(|rival| Address::parse(&rival.address).ok());
         let recorded = recorded.filter(|peer| presence.may_contact(0, peer));
         let mut targets: BTreeSet<Address> = recorded.iter().cloned().collect();
+        let callers = presence.callers();
         if members.is_some() {
-            targets.extend(presence.contacts().into_iter().chain(presence.callers()));
+            targets.extend(presence.contacts().into_iter().chain(callers.iter().cloned()));
         }
         if targets.is_empty() || presence.environment.network.is_none() {
             break;
@@ -75,7 +76,13 @@ pub(super) async fn settle<M: Registry>(presence: &Presence, raft: &Node<M>) -> 
                 if let Some(copy) = original.filter(|_| presence.lock().has_moved) {
                     return Err(copy.into());
                 }
-                let Some(why) = missing_answer(presence, recorded, &answers) else { break };
+                let Some(why) = missing_answer(presence, recorded, &answers) else {
+                    presence.commit(|state| state.rival = None).await?;
+                    if members.is_none() || presence.begin_serving(&callers) {
+                        return Ok(None);
+                    }
+                    continue;
+                };
                 why
             }
         };

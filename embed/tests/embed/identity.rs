@@ -115,6 +115,27 @@ async fn a_backup_restored_on_any_nodes_gives_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restored_node_considers_a_peer_that_calls_during_its_probes() {
+    let site = Site::new(3);
+    let backup = site.root.path().join("backup");
+    back_up(&backup, 5).await;
+    restore(&site, 0, &backup).unwrap();
+    // The first node hears that the second is no rival, and then waits for the third.
+    let _silent = UdpSocket::bind(&site.addresses[2]).unwrap();
+    let empty = start(site.builder(1).peers(&site.addresses[1..2])).await.unwrap();
+    let first = tokio::spawn(start(site.builder(0)));
+    within(empty.stopped()).await;
+    empty.shutdown().await;
+    fs::remove_dir_all(site.dir(1)).unwrap();
+    restore(&site, 1, &backup).unwrap();
+    let second = start(site.builder(1).peers(&site.addresses[..2])).await.unwrap();
+    let first = first.await.unwrap().unwrap();
+    assert_ne!(first.id(), second.id(), "each node serves a cluster of its own");
+    assert_eq!(second.propose(1).await.unwrap(), 6);
+    assert_eq!(total(&first).await, 6);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restored_node_joins_only_a_cluster_from_the_same_backup() {
     let site = Site::new(3);
     let [backup, other] = ["backup", "other"].map(|name| site.root.path().join(name));
