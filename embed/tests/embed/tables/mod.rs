@@ -168,14 +168,20 @@ async fn a_long_scan_sees_one_state_and_holds_up_no_write() {
 
 #[tokio::test(start_paused = true)]
 async fn restarts_keep_rows_and_timers_without_a_snapshot() {
-    let mut cluster = cluster(3).await;
+    // The node that stops first misses a few entries, which the others must still have.
+    let keep = |builder| eager(builder).config(|config| config.snapshots.keep_entries = 20);
+    let mut cluster = Cluster::start_with(3, move |builder, _| keep(builder).start_tables()).await.unwrap();
     append(cluster.node(0), 100).await;
     cluster.node(0).propose(Command::Later).await.unwrap().unwrap();
-    for position in 0..3 {
-        until_compacted(cluster.node(position)).await;
-        assert!(cluster.node(position).raft().snapshot_counts().taken_bytes < 10_000);
+    let written = cluster.node(0).raft().status().await.unwrap().raft.last.index;
+    for node in (0..3).map(|position| cluster.node(position)) {
+        while node.raft().status().await.unwrap().raft.base.index < written {
+            assert_eq!(append(node, 0).await, 100, "the timer fired before the log was compacted");
+            sleep(Duration::from_millis(20)).await;
+        }
+        assert!(node.raft().snapshot_counts().taken_bytes < 10_000);
     }
-    append(cluster.node(0), 1).await;
+    assert_eq!(append(cluster.node(0), 1).await, 101);
     for _ in 0..2 {
         cluster.restart(0..3).await.unwrap();
     }
