@@ -221,11 +221,10 @@ async fn reports_snapshots_taken_sent_received_and_restored() {
     until_status(cluster.node(leader), |status| status.raft.base.index >= last.index).await;
     cluster.network.heal();
     cluster.converged().await;
-    // The sender hears of it last.
-    let sent = format!("quorate_snapshots_total{{node={leader},kind=sent}}");
+    // The transfer's ends may be counted after the follower has caught up.
     until(|| {
         seen.look();
-        (seen.number(&sent) >= 1.0).then_some(())
+        (seen.sum("quorate_snapshots_total") >= 4.0).then_some(())
     })
     .await;
     let bytes = seen.number(&format!("quorate_snapshot_bytes_total{{node={leader},kind=taken}}"));
