@@ -4,7 +4,7 @@ In a copy of the workspace, each function body that a mutant edits becomes a `ma
 original body as the default arm. The environment variable `QUORATE_MUTANT` selects a mutant when the binary starts.
 
 A mutant gets a binary of its own if it edits anything but function bodies, or does not compile beside the original:
-a function that returns `impl Future` may have a different type in each arm, and an edited `const fn` loses its `const`.
+a function that returns `impl Trait` may have a different type in each arm, and an edited `const fn` loses its `const`.
 """
 
 import fcntl
@@ -56,8 +56,11 @@ pub fn selected_mutant() -> u32 {{
 }}
 """
 
-# Gives the arms of a function that returns `impl Iterator` one type.
-BOXED = "{{ extern crate std; std::boxed::Box::new({}) as std::boxed::Box<dyn Iterator<Item = _>> }}"
+# Gives the arms of a function one type, by its return type.
+BOXED = {
+    "-> impl Iterator": "{{ extern crate std; std::boxed::Box::new({}) as std::boxed::Box<dyn Iterator<Item = _>> }}",
+    "-> impl Future": "{{ Box::pin({}) as std::pin::Pin<Box<dyn Future<Output = _> + Send>> }}",
+}
 
 # Comments and literals are matched only so that the brackets and keywords in them are skipped.
 TOKEN = re.compile(
@@ -139,7 +142,7 @@ class Schema:
                 if original.signature.startswith("const"):
                     self.not_const += [mutant for mutant, _ in arms]
                 text += original.before + original.signature.removeprefix("const")
-                arm = BOXED if "-> impl Iterator" in original.signature else "{}"
+                arm = next((boxed for returns, boxed in BOXED.items() if returns in original.signature), "{}")
                 text += "{ match quorate_core::selected_mutant() {\n"
                 for mutant, body in arms:
                     first = text.count("\n") + 1
