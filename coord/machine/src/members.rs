@@ -18,7 +18,7 @@ pub const FIRST_VERSION: u32 = members::FIRST_VERSION;
 
 /// The newest cluster version that this release supports. Version 3 adds queues and streams, whose commands are
 /// not variants of [`Command`], and ends leases in steps. Version 4 revises queues and streams. Version 5
-/// extends the state hash.
+/// extends the state hash, and replaces a learner in one change.
 pub const NEWEST_VERSION: u32 = 5;
 
 #[derive(Clone, PartialEq, Debug)]
@@ -80,6 +80,10 @@ impl Registry for Machine {
 
     fn has_accepted_writes(&self, cluster: u64) -> bool {
         self.local.has_writes || self.local.restored_from == Some(cluster)
+    }
+
+    fn can_replace_learner(&self) -> bool {
+        self.members.version() >= 5
     }
 
     fn member_list(&self) -> &MemberList {

@@ -99,7 +99,8 @@ impl<M: Registry> Admission<M> {
         }
 
         let (mut reserved, mut kind) = (None, Kind::Add);
-        for holder in list.members.iter().filter(|member| address.belongs_to(member)) {
+        let holders: Vec<&Record> = list.members.iter().filter(|member| address.belongs_to(member)).collect();
+        for holder in &holders {
             let id = NodeId(holder.id);
             // A member that has just moved may not have published its new address yet.
             if id == node.id() || self.is_connected(id.0) {
@@ -112,6 +113,13 @@ impl<M: Registry> Admission<M> {
             if holder.version == 0 && !raft.is_voter(id) && holder.id != join.former_id && reserved.is_none()
             {
                 reserved = Some(id);
+            } else if kind == Kind::AddLearner
+                && holders.len() == 1
+                && node.read_stale(M::can_replace_learner).await?
+            {
+                // After a separate removal, an interrupted attempt would leave no trace that the node must not vote.
+                info!(node = %node.id(), "replacing node {id}, because the learner at {address} has lost its state");
+                reserved = Some(client.request(kind, holder.id, holder.peer_urls.clone()).await?);
             } else {
                 info!(node = %node.id(), "removing node {id}, because the node at {address} has lost its state");
                 client.request(Kind::Remove, holder.id, Vec::new()).await?;

@@ -186,7 +186,8 @@ impl MemberList {
             }
             Kind::Add | Kind::AddLearner => {
                 request.peer_urls = sorted(request.peer_urls);
-                self.check_free(0, &request.peer_urls)?;
+                let replaced = if request.kind() == Kind::AddLearner { request.id } else { 0 };
+                self.check_free(replaced, &request.peer_urls)?;
             }
         }
         if self.pending.is_some() {

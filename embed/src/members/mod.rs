@@ -56,6 +56,12 @@ pub trait Registry: StateMachine<Command = Bytes> {
         true
     }
 
+    /// Returns whether every member's release can replace a learner in one [change](Kind::AddLearner).
+    #[doc(hidden)]
+    fn can_replace_learner(&self) -> bool {
+        false
+    }
+
     /// Returns the list.
     fn member_list(&self) -> &MemberList;
 

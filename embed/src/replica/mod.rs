@@ -383,6 +383,10 @@ impl<M: StateMachine> Registry for Replica<M> {
         self.has_writes || self.restored_from == Some(cluster)
     }
 
+    fn can_replace_learner(&self) -> bool {
+        self.all_run_this_protocol()
+    }
+
     fn member_list(&self) -> &MemberList {
         &self.members
     }

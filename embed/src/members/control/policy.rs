@@ -4,7 +4,7 @@
 use quorate_core::{ChangeError, ChangeOp, NodeId};
 use quorate_runtime_tokio::NodeStatus;
 
-use crate::members::{Kind, MembershipError, Request};
+use crate::members::{Kind, MembershipError, Record, Request};
 
 /// The leader's rules for membership changes.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,7 @@ const MAX_PROMOTION_LAG: u64 = 10_000;
 
 impl Policy {
     /// Returns the next step for the leader with this status.
-    pub(super) fn decide(self, request: &Request, leader: &NodeStatus) -> Decision {
+    pub(super) fn decide(self, request: &Request, replaced: Option<NodeId>, leader: &NodeStatus) -> Decision {
         let (id, raft) = (NodeId(request.id), &leader.raft.membership);
         let member = raft.contains(id);
         match request.kind() {
@@ -42,9 +42,13 @@ impl Policy {
                  certificates for peers ([tls])".into(),
             )),
             Kind::Add => Decision::Change(ChangeOp::Join(id)),
+            // The learner was promoted after its replacement had begun.
+            Kind::AddLearner if replaced.is_some_and(|old| raft.is_voter(old)) => {
+                Decision::Refuse(MembershipError::AddressInUse)
+            }
             Kind::AddLearner => {
                 let learners = raft.learners().len().saturating_sub(raft.joining().len());
-                if learners < self.max_learners {
+                if learners < self.max_learners || replaced.is_some() {
                     Decision::Change(ChangeOp::AddLearner(id))
                 } else {
                     Decision::Refuse(MembershipError::TooManyLearners)
@@ -65,6 +69,12 @@ impl Policy {
             Kind::Unknown => Decision::Refuse(MembershipError::Invalid("unknown kind of membership request".into())),
         }
     }
+}
+
+/// Returns the member whose place a new learner takes.
+pub(super) fn replaced_by(request: &Request, members: &[Record]) -> Option<NodeId> {
+    let holder = members.iter().find(|member| member.peer_urls == request.peer_urls)?;
+    (request.kind() == Kind::AddLearner).then_some(NodeId(holder.id))
 }
 
 /// Returns the next step after Raft has rejected a change.
@@ -171,7 +181,7 @@ mod tests {
 
     fn decide(kind: Kind, id: u64, leader: &NodeStatus) -> Decision {
         let request = Request { number: 1, kind: kind.into(), id, peer_urls: vec![] };
-        Policy { max_learners: 1, alone: false }.decide(&request, leader)
+        Policy { max_learners: 1, alone: false }.decide(&request, None, leader)
     }
 
     #[test]
@@ -196,7 +206,20 @@ mod tests {
         assert_eq!(decide(Kind::Add, 5, &another), Decision::Change(ChangeOp::Join(five)));
         let alone = Policy { max_learners: 1, alone: true };
         let request = Request { kind: Kind::Add.into(), id: 5, ..Request::default() };
-        assert!(matches!(alone.decide(&request, &another), Decision::Refuse(MembershipError::Refused(_))));
+        assert!(matches!(
+            alone.decide(&request, None, &another),
+            Decision::Refuse(MembershipError::Refused(_))
+        ));
+    }
+
+    #[test]
+    fn a_learner_replaces_a_learner_at_the_limit_but_never_a_voter() {
+        let request = Request { kind: Kind::AddLearner.into(), id: 5, ..Request::default() };
+        let status = leader(of(3, &[ChangeOp::AddLearner(NodeId(4))]), &[]);
+        let policy = Policy { max_learners: 1, alone: false };
+        let replace = |old| policy.decide(&request, Some(NodeId(old)), &status);
+        assert_eq!(replace(4), Decision::Change(ChangeOp::AddLearner(NodeId(5))));
+        assert_eq!(replace(3), Decision::Refuse(MembershipError::AddressInUse));
     }
 
     #[test]

@@ -7,14 +7,14 @@
 
 use std::time::Duration;
 
-use quorate_core::{MembershipChange, RoleKind};
+use quorate_core::{ChangeOp, MembershipChange, RoleKind};
 use quorate_runtime_tokio::ControlError;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::{
     Client, RETRY,
-    policy::{Decision, Policy, after_refusal},
+    policy::{Decision, Policy, after_refusal, replaced_by},
     view::{Views, newest},
 };
 use crate::members::{Change, MemberList, Outcome, RaftMembers, Record, Registry};
@@ -66,10 +66,12 @@ async fn step<M: Registry>(client: &Client<M>, term: u64, policy: Policy, known:
         return client.attempt(term, Change::PublishOnBehalf(record.clone())).await.then_some(());
     }
     let Some(request) = list.pending else { return Some(()) };
-    let next = match policy.decide(&request, &status) {
+    let replaced = replaced_by(&request, &list.members);
+    let next = match policy.decide(&request, replaced, &status) {
         Decision::Change(op) => {
             info!(node = %node.id(), ?op, "changing the membership");
-            match node.change_membership(MembershipChange::new(vec![op])).await {
+            let ops = Vec::from_iter(replaced.map(ChangeOp::Remove).into_iter().chain([op]));
+            match node.change_membership(MembershipChange::new(ops)).await {
                 // Applying the new membership completes the request.
                 Ok(_) => return Some(()),
                 Err(ControlError::Membership(why)) => after_refusal(&why),
