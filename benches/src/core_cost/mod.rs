@@ -10,10 +10,10 @@
 
 pub mod cli;
 pub mod idle;
-pub mod omni;
-pub mod openraft;
+mod omni;
+mod openraft;
 pub mod quorate;
-pub mod raft_rs;
+mod raft_rs;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;

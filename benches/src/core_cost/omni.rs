@@ -1,7 +1,7 @@
 //! omnipaxos, tuned for speed: batches of exactly one drive's size, shared payloads that are never copied,
 //! and a bounded store.
 
-use std::{collections::VecDeque, error::Error, fmt, mem};
+use std::{collections::VecDeque, error::Error, mem};
 
 use anyhow::{Result, anyhow, ensure};
 use bytes::Bytes;
@@ -23,19 +23,13 @@ impl Entry for Command {
 }
 
 /// Some nodes; the first leads.
-pub struct Nodes {
+pub(super) struct Nodes {
     nodes: Vec<Node>,
     /// The nodes that have received input since their outgoing messages were last collected.
     told: Vec<bool>,
     /// Messages under way, and room for those that they lead to.
     wire: Vec<Message<Command>>,
     outgoing: Vec<Message<Command>>,
-}
-
-impl fmt::Debug for Nodes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Nodes").field("wire", &self.wire).finish_non_exhaustive()
-    }
 }
 
 struct Node {
@@ -49,7 +43,7 @@ impl Nodes {
     ///
     /// # Errors
     /// If the first node does not become leader.
-    pub fn new(case: Case) -> Result<Self> {
+    pub(super) fn new(case: Case) -> Result<Self> {
         let ids = 1..=case.nodes as u64;
         let start = |pid: u64| -> Result<Node> {
             let cluster_config =

@@ -4,7 +4,7 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    fmt::{self, Debug},
+    fmt::Debug,
     io::Cursor,
     ops::{Bound, RangeBounds},
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
@@ -30,7 +30,7 @@ use super::{Applied, Case, Cluster, KEPT_ENTRIES};
 
 openraft::declare_raft_types!(
     /// Commands as they are everywhere here, and no answers to them.
-    pub Types:
+    pub(super) Types:
         D = Bytes,
         R = (),
         NodeId = u64,
@@ -38,18 +38,12 @@ openraft::declare_raft_types!(
 );
 
 /// Some nodes; the first leads.
-pub struct Nodes {
+pub(super) struct Nodes {
     // Before the runtime, on which their tasks are.
     nodes: Vec<Node>,
     runtime: Runtime,
     /// Commands of all drives so far.
     proposed: u64,
-}
-
-impl fmt::Debug for Nodes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Nodes").field("proposed", &self.proposed).finish_non_exhaustive()
-    }
 }
 
 struct Node {
@@ -62,7 +56,7 @@ impl Nodes {
     ///
     /// # Errors
     /// If the first node does not become leader.
-    pub fn new(case: Case) -> Result<Self> {
+    pub(super) fn new(case: Case) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let nodes = runtime.block_on(start(case))?;
         Ok(Self { nodes, runtime, proposed: 0 })

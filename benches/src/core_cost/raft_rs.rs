@@ -16,7 +16,7 @@ use slog::{Discard, Logger, o};
 use super::{Applied, Case, Cluster, KEPT_ENTRIES};
 
 /// How a message gets from node to node.
-pub trait Hop {
+pub(super) trait Hop {
     /// A message under way.
     type Packet: fmt::Debug;
     /// Prepares a message for sending.
@@ -33,7 +33,7 @@ pub trait Hop {
 
 /// Delivers messages without encoding them.
 #[derive(Debug)]
-pub struct Direct;
+pub(super) struct Direct;
 
 impl Hop for Direct {
     type Packet = Message;
@@ -49,7 +49,7 @@ impl Hop for Direct {
 
 /// As contiguous bytes, into which the decoded entries point.
 #[derive(Debug)]
-pub struct Encoded;
+pub(super) struct Encoded;
 
 impl Hop for Encoded {
     type Packet = (u64, Bytes);
@@ -64,7 +64,7 @@ impl Hop for Encoded {
 }
 
 /// Some nodes; the first leads.
-pub struct Nodes<H: Hop> {
+pub(super) struct Nodes<H: Hop> {
     nodes: Vec<Node>,
     wire: VecDeque<(u64, H::Packet)>,
 }
@@ -85,7 +85,7 @@ impl<H: Hop> Nodes<H> {
     ///
     /// # Errors
     /// If the first node does not become leader.
-    pub fn new(case: Case) -> Result<Self> {
+    pub(super) fn new(case: Case) -> Result<Self> {
         let ids = 1..=case.nodes as u64;
         let logger = Logger::root(Discard, o!());
         let start = |id: u64| -> Result<Node> {
