@@ -8,8 +8,20 @@ use std::{
 
 use crate::Profile;
 
+/// The faults or the workload without which an event is not expected.
+enum Needs {
+    Nothing,
+    Network,
+    Disk,
+    AnyFault,
+    Mixed,
+    Lies,
+    Sleep,
+    Leases,
+}
+
 macro_rules! counts {
-    ($($variant:ident => $name:literal,)*) => {
+    ($($variant:ident => $name:literal, $needs:ident;)*) => {
         /// A kind of event that the simulator counts.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Count {
@@ -25,105 +37,109 @@ macro_rules! counts {
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
+
+            const fn needs(self) -> Needs {
+                match self { $(Self::$variant => Needs::$needs,)* }
+            }
         }
     };
 }
 
 counts! {
-    Steps => "steps",
-    Ticks => "ticks",
-    Sent => "messages sent",
-    Delivered => "messages delivered",
-    Lost => "messages lost",
-    Cut => "messages cut off",
-    Duplicated => "messages duplicated",
-    Replayed => "messages replayed",
-    Vague => "hints made vague",
-    Corrupted => "messages corrupted",
-    Clogs => "links clogged",
-    Cuts => "partitions",
-    OneWay => "one-way cuts",
-    Crashes => "crashes",
-    CrashesAtAction => "crashes between actions",
-    LostWrites => "writes lost in crashes",
-    KeptWrites => "unreported writes kept by crashes",
-    Pauses => "pauses",
-    DiskFailures => "disk failures",
-    Stalls => "disk stalls",
-    SlowApplies => "state machine stalls",
-    Full => "disks that are full",
-    Rotten => "disks that rot",
-    Damaged => "nodes that find their disk damaged",
-    Forgotten => "disks that forget",
-    TornWrites => "commits torn between writes",
-    Reopened => "groups started again in their process",
-    CrashLoops => "crash loops",
-    LostTails => "leaders that lost their tail",
-    Flaps => "links that flap",
-    Replaced => "nodes replaced under a new id",
-    Storms => "storms of transfers",
-    Jumps => "clock jumps",
-    EarlyTicks => "ticks that were not due",
-    Holds => "leaders held up",
-    Splits => "leaders that lost a minority",
-    Elections => "leaders elected",
-    LeaderChanges => "leader changes",
-    PreCandidacies => "pre-candidacies",
-    Candidacies => "candidacies",
-    Truncations => "truncations",
-    Conflicts => "conflicts",
-    Commits => "entries committed",
-    Loads => "loads",
-    SnapshotsTaken => "snapshots taken",
-    Compactions => "compactions",
-    SnapshotsSent => "snapshots sent",
-    SnapshotsFailed => "snapshots that broke off",
-    SnapshotsArrived => "snapshots that arrived",
-    SnapshotsRelayed => "snapshots that another node sent",
-    SnapshotsUnwanted => "snapshots that nobody wanted",
-    Installs => "snapshots installed",
-    Restores => "states restored from snapshots",
-    Memberships => "memberships appended by leaders",
-    JointMemberships => "joint memberships",
-    Changes => "membership changes taken",
-    Changed => "membership changes done",
-    Provisioned => "nodes added",
-    Removed => "removed nodes that end",
-    Lingering => "removed nodes that go on",
-    Meddling => "campaigns, forgotten leaders and the like",
-    Transfers => "transfers taken",
-    Transferred => "transfers done",
-    TransfersAborted => "transfers that came to nothing",
-    TimeoutNows => "calls to campaign at once",
-    Proposals => "proposals taken",
-    Refused => "requests refused",
-    Retries => "requests sent again",
-    Unknown => "proposals of unknown outcome",
-    Acknowledged => "proposals acknowledged",
-    Reads => "reads served",
-    LeaseReads => "lease reads served",
-    ReadsAtLeast => "reads of at least some index served",
-    ReadsAtFollowers => "reads served by followers",
-    IdleSpells => "idle spells",
-    LeadersAsleep => "leaders that fell asleep",
-    FollowersAsleep => "followers that fell asleep",
-    WokenByProposals => "leaders woken by proposals",
-    WokenByReads => "leaders woken by reads",
-    WokenByChanges => "leaders woken by changes and transfers",
-    WokenByMembers => "leaders woken by members",
-    WokenByReturns => "leaders woken by peers that are back",
-    WokenWithoutQuorum => "leaders woken by the loss of a quorum",
-    WokenByLeaders => "followers woken by their leader",
-    WokenByVotes => "followers woken by requests for votes",
-    WokenByLosses => "followers woken by the loss of their leader",
-    WokenByWishes => "followers woken by reads and campaigns",
-    LostAsleep => "leaders lost while everyone slept",
-    StepDowns => "leaders that stepped down",
-    LeasesOver => "leases that ended by their time",
-    Guarded => "writes done by who held a lock",
-    GuardedLate => "writes refused to who held a lock no more",
-    Watched => "looks at what has changed",
-    WatchedFar => "looks at what has changed since long ago",
+    Steps => "steps", Nothing;
+    Ticks => "ticks", Nothing;
+    Sent => "messages sent", Nothing;
+    Delivered => "messages delivered", Nothing;
+    Lost => "messages lost", Network;
+    Cut => "messages cut off", Network;
+    Duplicated => "messages duplicated", Network;
+    Replayed => "messages replayed", Network;
+    Vague => "hints made vague", Nothing;
+    Corrupted => "messages corrupted", Network;
+    Clogs => "links clogged", Network;
+    Cuts => "partitions", Network;
+    OneWay => "one-way cuts", Network;
+    Crashes => "crashes", AnyFault;
+    CrashesAtAction => "crashes between actions", Disk;
+    LostWrites => "writes lost in crashes", AnyFault;
+    KeptWrites => "unreported writes kept by crashes", AnyFault;
+    Pauses => "pauses", Mixed;
+    DiskFailures => "disk failures", Disk;
+    Stalls => "disk stalls", Disk;
+    SlowApplies => "state machine stalls", Disk;
+    Full => "disks that are full", Disk;
+    Rotten => "disks that rot", Disk;
+    Damaged => "nodes that find their disk damaged", Disk;
+    Forgotten => "disks that forget", Lies;
+    TornWrites => "commits torn between writes", AnyFault;
+    Reopened => "groups started again in their process", Disk;
+    CrashLoops => "crash loops", Disk;
+    LostTails => "leaders that lost their tail", Disk;
+    Flaps => "links that flap", Network;
+    Replaced => "nodes replaced under a new id", Mixed;
+    Storms => "storms of transfers", Mixed;
+    Jumps => "clock jumps", Mixed;
+    EarlyTicks => "ticks that were not due", Mixed;
+    Holds => "leaders held up", Network;
+    Splits => "leaders that lost a minority", Mixed;
+    Elections => "leaders elected", Nothing;
+    LeaderChanges => "leader changes", AnyFault;
+    PreCandidacies => "pre-candidacies", Nothing;
+    Candidacies => "candidacies", Nothing;
+    Truncations => "truncations", AnyFault;
+    Conflicts => "conflicts", Nothing;
+    Commits => "entries committed", Nothing;
+    Loads => "loads", Nothing;
+    SnapshotsTaken => "snapshots taken", Nothing;
+    Compactions => "compactions", Nothing;
+    SnapshotsSent => "snapshots sent", Nothing;
+    SnapshotsFailed => "snapshots that broke off", AnyFault;
+    SnapshotsArrived => "snapshots that arrived", Nothing;
+    SnapshotsRelayed => "snapshots that another node sent", AnyFault;
+    SnapshotsUnwanted => "snapshots that nobody wanted", Nothing;
+    Installs => "snapshots installed", Nothing;
+    Restores => "states restored from snapshots", Nothing;
+    Memberships => "memberships appended by leaders", Nothing;
+    JointMemberships => "joint memberships", Mixed;
+    Changes => "membership changes taken", Mixed;
+    Changed => "membership changes done", Mixed;
+    Provisioned => "nodes added", Mixed;
+    Removed => "removed nodes that end", Mixed;
+    Lingering => "removed nodes that go on", Mixed;
+    Meddling => "campaigns, forgotten leaders and the like", Mixed;
+    Transfers => "transfers taken", Mixed;
+    Transferred => "transfers done", Mixed;
+    TransfersAborted => "transfers that came to nothing", Mixed;
+    TimeoutNows => "calls to campaign at once", Mixed;
+    Proposals => "proposals taken", Nothing;
+    Refused => "requests refused", Nothing;
+    Retries => "requests sent again", Nothing;
+    Unknown => "proposals of unknown outcome", AnyFault;
+    Acknowledged => "proposals acknowledged", Nothing;
+    Reads => "reads served", Nothing;
+    LeaseReads => "lease reads served", Mixed;
+    ReadsAtLeast => "reads of at least some index served", Nothing;
+    ReadsAtFollowers => "reads served by followers", Nothing;
+    IdleSpells => "idle spells", Sleep;
+    LeadersAsleep => "leaders that fell asleep", Sleep;
+    FollowersAsleep => "followers that fell asleep", Sleep;
+    WokenByProposals => "leaders woken by proposals", Sleep;
+    WokenByReads => "leaders woken by reads", Sleep;
+    WokenByChanges => "leaders woken by changes and transfers", Sleep;
+    WokenByMembers => "leaders woken by members", Sleep;
+    WokenByReturns => "leaders woken by peers that are back", Sleep;
+    WokenWithoutQuorum => "leaders woken by the loss of a quorum", Sleep;
+    WokenByLeaders => "followers woken by their leader", Sleep;
+    WokenByVotes => "followers woken by requests for votes", Sleep;
+    WokenByLosses => "followers woken by the loss of their leader", Sleep;
+    WokenByWishes => "followers woken by reads and campaigns", Sleep;
+    LostAsleep => "leaders lost while everyone slept", Sleep;
+    StepDowns => "leaders that stepped down", Sleep;
+    LeasesOver => "leases that ended by their time", Leases;
+    Guarded => "writes done by who held a lock", Leases;
+    GuardedLate => "writes refused to who held a lock no more", Leases;
+    Watched => "looks at what has changed", Leases;
+    WatchedFar => "looks at what has changed since long ago", Leases;
 }
 
 impl Count {
@@ -133,73 +149,15 @@ impl Count {
         let mixed = !matches!(profile, Profile::Calm | Profile::Network | Profile::Disk);
         let network = mixed || matches!(profile, Profile::Network);
         let disk = mixed || matches!(profile, Profile::Disk);
-        match self {
-            // Only with the workload `leases`.
-            Self::LeasesOver | Self::Guarded | Self::GuardedLate | Self::Watched | Self::WatchedFar => false,
-            Self::Forgotten => matches!(profile, Profile::Lies | Profile::Stale),
-            Self::Lost
-            | Self::Cut
-            | Self::Duplicated
-            | Self::Replayed
-            | Self::Corrupted
-            | Self::Clogs
-            | Self::Cuts
-            | Self::OneWay
-            | Self::Flaps
-            | Self::Holds => network,
-            Self::CrashesAtAction
-            | Self::DiskFailures
-            | Self::Stalls
-            | Self::SlowApplies
-            | Self::Full
-            | Self::Rotten
-            | Self::Damaged
-            | Self::Reopened
-            | Self::LostTails
-            | Self::CrashLoops => disk,
-            Self::Crashes
-            | Self::LostWrites
-            | Self::KeptWrites
-            | Self::TornWrites
-            | Self::LeaderChanges
-            | Self::Truncations
-            | Self::SnapshotsFailed
-            | Self::SnapshotsRelayed
-            | Self::Unknown => network || disk,
-            Self::Pauses
-            | Self::Replaced
-            | Self::Storms
-            | Self::Jumps
-            | Self::EarlyTicks
-            | Self::Splits
-            | Self::JointMemberships
-            | Self::Changes
-            | Self::Changed
-            | Self::Provisioned
-            | Self::Removed
-            | Self::Lingering
-            | Self::Meddling
-            | Self::Transfers
-            | Self::Transferred
-            | Self::TransfersAborted
-            | Self::TimeoutNows
-            | Self::LeaseReads => mixed,
-            Self::IdleSpells
-            | Self::LeadersAsleep
-            | Self::FollowersAsleep
-            | Self::WokenByProposals
-            | Self::WokenByReads
-            | Self::WokenByChanges
-            | Self::WokenByMembers
-            | Self::WokenByReturns
-            | Self::WokenWithoutQuorum
-            | Self::WokenByLeaders
-            | Self::WokenByVotes
-            | Self::WokenByLosses
-            | Self::WokenByWishes
-            | Self::LostAsleep
-            | Self::StepDowns => profile.may_sleep(),
-            _ => true,
+        match self.needs() {
+            Needs::Nothing => true,
+            Needs::Lies => matches!(profile, Profile::Lies | Profile::Stale),
+            Needs::Leases => false,
+            Needs::Network => network,
+            Needs::Disk => disk,
+            Needs::AnyFault => network || disk,
+            Needs::Mixed => mixed,
+            Needs::Sleep => profile.may_sleep(),
         }
     }
 }
