@@ -61,13 +61,7 @@ impl Command {
     pub const fn format(&self) -> u32 {
         match self {
             Self::Put(_) | Self::DeleteRange(_) | Self::Txn(_) | Self::Compact(_) | Self::Recovered(_) => 1,
-            Self::Tick(_)
-            | Self::LeaseGrant(_)
-            | Self::LeaseRevoke(_)
-            | Self::LeaseRenew(_)
-            | Self::Alarm(_)
-            | Self::Members(_)
-            | Self::Auth(_) => 2,
+            _ => 2,
         }
     }
 
@@ -84,34 +78,21 @@ impl Command {
             Self::Put(_) => true,
             Self::DeleteRange(delete) => delete.range_end.is_empty(),
             Self::Txn(txn) => is_brief(txn, |_| true),
-            Self::Compact(_)
-            | Self::Recovered(_)
-            | Self::Tick(_)
-            | Self::LeaseGrant(_)
-            | Self::LeaseRevoke(_)
-            | Self::LeaseRenew(_)
-            | Self::Alarm(_)
-            | Self::Members(_)
-            | Self::Auth(_) => false,
+            _ => false,
         }
     }
 
     /// Returns whether the cluster also issues this kind of command itself, without a client.
     pub(super) const fn can_be_internal(&self) -> bool {
-        match self {
+        matches!(
+            self,
             Self::Compact(_)
-            | Self::Recovered(_)
-            | Self::Tick(_)
-            | Self::LeaseRenew(_)
-            | Self::Alarm(_)
-            | Self::Members(_) => true,
-            Self::Put(_)
-            | Self::DeleteRange(_)
-            | Self::Txn(_)
-            | Self::LeaseGrant(_)
-            | Self::LeaseRevoke(_)
-            | Self::Auth(_) => false,
-        }
+                | Self::Recovered(_)
+                | Self::Tick(_)
+                | Self::LeaseRenew(_)
+                | Self::Alarm(_)
+                | Self::Members(_)
+        )
     }
 
     /// Rejects a leader's members change that was appended in a term other than that leader's.

@@ -235,13 +235,7 @@ impl SnapshotManager {
             Event::Membership { membership, .. } => {
                 self.cancel_sends(|sending| !membership.contains(sending.to));
             }
-            Event::Peer { mode: Mode::Snapshot, .. }
-            | Event::Leader { .. }
-            | Event::Truncated { .. }
-            | Event::Transfer { .. }
-            | Event::Asleep
-            | Event::Awake
-            | Event::Stopped => {}
+            _ => {}
         }
     }
 

@@ -84,14 +84,7 @@ impl View {
                 );
                 Ok(())
             }
-            Body::Conflict { .. }
-            | Body::Heartbeat { .. }
-            | Body::HeartbeatReply { .. }
-            | Body::Commit { .. }
-            | Body::ReadIndex { .. }
-            | Body::ReadIndexReply { .. }
-            | Body::TimeoutNow
-            | Body::InstallSnapshot { .. } => self.term_is_durable(message),
+            _ => self.term_is_durable(message),
         }
     }
 

@@ -454,9 +454,6 @@ pub(super) const fn send_action(body: &Body) -> &'static str {
         Body::Heartbeat { .. } | Body::Commit { .. } => "SendCommit",
         Body::TimeoutNow => "SendTimeoutNow",
         Body::InstallSnapshot { .. } => "SendSnapshot",
-        Body::Conflict { .. }
-        | Body::HeartbeatReply { .. }
-        | Body::ReadIndex { .. }
-        | Body::ReadIndexReply { .. } => "SendOther",
+        _ => "SendOther",
     }
 }

@@ -102,11 +102,7 @@ pub(super) fn message_value(from: u64, to: u64, message: &Message) -> Value {
         Body::InstallSnapshot { snapshot } => {
             fields.extend([("last", id(&snapshot.last)), ("who", membership_value(&snapshot.membership))]);
         }
-        Body::Conflict { .. }
-        | Body::HeartbeatReply { .. }
-        | Body::ReadIndex { .. }
-        | Body::ReadIndexReply { .. }
-        | Body::TimeoutNow => {}
+        _ => {}
     }
     Value::record(fields.into_iter().map(|(name, value)| (name.to_owned(), value)))
 }

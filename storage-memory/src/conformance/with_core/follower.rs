@@ -100,10 +100,7 @@ impl<'a> Follower<'a> {
                         let result = result.unwrap_or_else(|error| panic!("{load:?}: {error}"));
                         answers.push(Input::Loaded { id: load.id, result });
                     }
-                    Action::Send { .. }
-                    | Action::SendSnapshot(_)
-                    | Action::Resolve { .. }
-                    | Action::Event(_) => {}
+                    _ => {}
                 }
             }
             if !writes.is_empty() {
