@@ -180,6 +180,15 @@ fn a_refusal_needs_the_current_term_and_consumes_the_member_id() {
 }
 
 #[test]
+fn learners_are_replaced_in_one_change_only_once_all_members_are_upgraded() {
+    let mut log = Log::told(2);
+    for (id, version, expected) in [(1, 3, false), (2, 5, false), (1, 5, true)] {
+        log.change(Change::Record(record(id, "", version))).unwrap();
+        assert_eq!(quorate::members::Registry::can_replace_learner(&log.machine), expected);
+    }
+}
+
+#[test]
 fn only_recent_membership_outcomes_are_kept() {
     let mut log = Log::told(1);
     for n in 0..40 {

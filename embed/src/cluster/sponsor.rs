@@ -119,7 +119,8 @@ impl<M: Registry> Admission<M> {
             {
                 // After a separate removal, an interrupted attempt would leave no trace that the node must not vote.
                 info!(node = %node.id(), "replacing node {id}, because the learner at {address} has lost its state");
-                reserved = Some(client.request(kind, holder.id, holder.peer_urls.clone()).await?);
+                let urls = holder.peer_urls.iter().filter(|url| Address::parse(url).as_ref() == Ok(&address));
+                reserved = Some(client.request(kind, holder.id, urls.cloned().collect()).await?);
             } else {
                 info!(node = %node.id(), "removing node {id}, because the node at {address} has lost its state");
                 client.request(Kind::Remove, holder.id, Vec::new()).await?;

@@ -134,7 +134,7 @@ pub enum Kind {
     Unknown = 0,
     /// Adds a learner that is promoted once it has caught up.
     Add = 1,
-    /// Adds a learner. If the request has the id and URLs of a learner, the same change removes that one.
+    /// Adds a learner. If the request has the id and a URL of a learner, the same change removes that one.
     AddLearner = 2,
     /// Makes a learner a voter.
     Promote = 3,

@@ -384,7 +384,9 @@ impl<M: StateMachine> Registry for Replica<M> {
     }
 
     fn can_replace_learner(&self) -> bool {
-        self.all_run_this_protocol()
+        // A member that has published no version may run the first release, unless that cannot read the log.
+        let is_settled = self.recorded.is_some() || !Release::unpack(self.members.version()).is_first();
+        is_settled && self.all_run_this_protocol()
     }
 
     fn member_list(&self) -> &MemberList {

@@ -4,7 +4,7 @@
 use quorate_core::{ChangeError, ChangeOp, NodeId};
 use quorate_runtime_tokio::NodeStatus;
 
-use crate::members::{Kind, MembershipError, Record, Request};
+use crate::members::{Kind, MembershipError, Record, Request, host_ports};
 
 /// The leader's rules for membership changes.
 #[derive(Clone, Copy, Debug)]
@@ -42,8 +42,8 @@ impl Policy {
                  certificates for peers ([tls])".into(),
             )),
             Kind::Add => Decision::Change(ChangeOp::Join(id)),
-            // The learner was promoted after its replacement had begun.
-            Kind::AddLearner if replaced.is_some_and(|old| raft.is_voter(old)) => {
+            // Since the request, the learner was promoted, or a running member has moved to the address.
+            Kind::AddLearner if replaced.is_some_and(|old| raft.is_voter(old) || leader.answering.contains(&old)) => {
                 Decision::Refuse(MembershipError::AddressInUse)
             }
             Kind::AddLearner => {
@@ -73,7 +73,8 @@ impl Policy {
 
 /// Returns the member whose place a new learner takes.
 pub(super) fn replaced_by(request: &Request, members: &[Record]) -> Option<NodeId> {
-    let holder = members.iter().find(|member| member.peer_urls == request.peer_urls)?;
+    let wanted = host_ports(&request.peer_urls);
+    let holder = members.iter().find(|member| !host_ports(&member.peer_urls).is_disjoint(&wanted))?;
     (request.kind() == Kind::AddLearner).then_some(NodeId(holder.id))
 }
 
@@ -213,12 +214,13 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_replaces_a_learner_at_the_limit_but_never_a_voter() {
-        let request = Request { kind: Kind::AddLearner.into(), id: 5, ..Request::default() };
-        let status = leader(of(3, &[ChangeOp::AddLearner(NodeId(4))]), &[]);
+    fn only_a_silent_learner_is_replaced_even_at_the_limit() {
+        let request = Request { kind: Kind::AddLearner.into(), id: 6, ..Request::default() };
+        let status = leader(of(3, &[4, 5].map(NodeId).map(ChangeOp::AddLearner)), &[(5, 0)]);
         let policy = Policy { max_learners: 1, alone: false };
         let replace = |old| policy.decide(&request, Some(NodeId(old)), &status);
-        assert_eq!(replace(4), Decision::Change(ChangeOp::AddLearner(NodeId(5))));
+        assert_eq!(replace(4), Decision::Change(ChangeOp::AddLearner(NodeId(6))));
+        assert_eq!(replace(5), Decision::Refuse(MembershipError::AddressInUse));
         assert_eq!(replace(3), Decision::Refuse(MembershipError::AddressInUse));
     }
 
