@@ -66,8 +66,8 @@ pub(crate) use snapshot::has_arbitrary_hash;
 ///
 /// Replicas compare [hashes](App::state_hash) of their states at every start and about every 10 s. A node that
 /// differs from an agreeing majority stops with [`Stopped::Diverged`](crate::Stopped::Diverged). It can give wrong
-/// answers until that comparison. If no majority agrees, running nodes log an error and go on, and a starting
-/// node waits.
+/// answers until that comparison, and pass its state to a peer in a snapshot. If no majority agrees, running nodes
+/// log an error and go on, and a starting node waits.
 ///
 /// # Upgrades
 ///

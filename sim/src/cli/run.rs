@@ -16,7 +16,8 @@ use quorate_sim::{
 use super::{clock, code, progress_bar, silence_panics, write_page, write_schedule};
 
 /// The workloads that run nodes of the `quorate` crate.
-const EMBED_WORKLOADS: &[&str] = &["formation", "upgrade", "timers", "tables", "server"];
+const EMBED_WORKLOADS: &[&str] =
+    &["formation", "upgrade", "learner", "divergence", "timers", "tables", "server"];
 
 #[derive(clap::Args)]
 pub(crate) struct Args {

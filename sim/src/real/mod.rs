@@ -31,7 +31,9 @@ pub(crate) fn run(options: &Options, custom: &Custom, trace: Trace) -> (Result<R
         (None, Some("tables")) => return formation::service::run(options, trace, formation::service::ledger),
         #[cfg(feature = "server")]
         (None, Some("server")) => return formation::server::run(options, trace),
-        (None, Some("formation" | "upgrade")) => return formation::run(options, trace),
+        (None, Some("formation" | "upgrade" | "learner" | "divergence")) => {
+            return formation::run(options, trace);
+        }
         (None, _) => {}
     }
     env::Run::simulate(options.seed, trace, |run| scenario::play(run, options.clone(), custom.clone()))

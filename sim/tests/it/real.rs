@@ -69,6 +69,13 @@ fn upgrades_are_reproducible_and_reach_their_paths() {
 }
 
 #[test]
+fn learners_and_divergence_are_reproducible_and_reach_their_paths() {
+    for (name, count) in [("learner", "learners promoted"), ("divergence", "stops for a corrupt state")] {
+        check_workload(name, short(0), 3, [count, "self-replacements", Count::Acknowledged.name()]);
+    }
+}
+
+#[test]
 fn timers_are_reproducible_and_reach_their_paths() {
     let counts = ["gaps of slow subscribers", "gaps at snapshots", "fenced commands refused"];
     check_workload("timers", Options::new(0), 5, counts);

@@ -61,12 +61,7 @@ impl Ledger {
 pub(super) async fn client(world: Arc<World>) {
     let mut rng = world.run.rng(Purpose::Clients);
     while world.run.during_faults(rng.exponential(THINK)).await {
-        let mut all = world.running();
-        if all.is_empty() {
-            continue;
-        }
-        let running = all.swap_remove(rng.index(all.len()));
-        drop(all);
+        let Some(running) = world.any_running(&mut rng) else { continue };
         if rng.chance(0.75) {
             running.process.ended.unless(deposit(&world, &running)).await;
         } else {

@@ -8,9 +8,10 @@ use quorate_storage_memory::conformance::Disk;
 use tokio::time::timeout;
 
 use super::{
-    DEFEATS, OLD_COPIES, OUTDATED, PATIENCE, STATES_LOST,
+    DEFEATS, DIVERGED, OLD_COPIES, OUTDATED, PATIENCE, STATES_LOST,
     bank::Ledger,
     disk::{DataDir, delete_store, node_file},
+    divergence,
     history::{Directory, History, NodeKey},
     logs::SLOT,
     node::AnyNode,
@@ -45,6 +46,7 @@ pub(super) struct World {
     launch: Launch,
     /// The operator has put all hosts into the peer lists.
     pub(super) lists_all: Flag,
+    pub(super) learner_added: Flag,
     /// The number of servers that have run copies.
     pub(super) lab_servers: Mutex<usize>,
     retire: Flag,
@@ -70,6 +72,8 @@ pub(super) struct HostState {
     pub(super) mishap: Option<Mishap>,
     /// Whether a bit of its tables was flipped.
     pub(super) may_be_damaged: bool,
+    /// Whether its state was corrupted since the last wipe.
+    pub(super) may_have_diverged: bool,
     /// The node, once its start has returned.
     pub(super) running: Option<Running>,
 }
@@ -118,6 +122,7 @@ impl World {
             rollout: Mutex::default(),
             ambushes: Mutex::new(run.rng(Purpose::Faults)),
             lists_all: Flag::default(),
+            learner_added: Flag::default(),
             lab_servers: Mutex::default(),
             retire: Flag::default(),
             plan,
@@ -153,6 +158,11 @@ impl World {
     pub(super) fn running(&self) -> Vec<Running> {
         let all = self.hosts.iter().filter_map(|host| lock(&host.state).running.clone());
         all.filter(|running| running.process.is_alive()).collect()
+    }
+
+    pub(super) fn any_running(&self, rng: &mut Rng) -> Option<Running> {
+        let mut all = self.running();
+        (!all.is_empty()).then(|| all.swap_remove(rng.index(all.len())))
     }
 
     /// Returns the slots that have been put into service.
@@ -223,6 +233,9 @@ impl World {
     async fn supervise(self: Arc<Self>, slot: usize) {
         let (host, run, mut rng) = (&self.hosts[slot], &self.run, self.run.rng(Purpose::Faults));
         sleep(self.plan.starts[slot]).await;
+        if self.plan.learner == Some(slot) {
+            self.learner_added.wait().await;
+        }
         while !self.retire.is_set() {
             self.suffer(slot);
             let process = host.server.boot();
@@ -246,6 +259,7 @@ impl World {
                 self.run.note(|| format!("slot {slot} is wiped"));
                 host.server.drive.restore(&Disk::new());
                 lock(&self.history).wipe(slot);
+                lock(&host.state).may_have_diverged = false;
             }
             Mishap::LoseStore => {
                 self.run.note(|| format!("slot {slot} loses its store"));
@@ -289,6 +303,11 @@ impl World {
         }
 
         let builder = self.builder(&host.server, process, address, peers);
+        if self.plan.diverges.is_some() {
+            let (process, probe) =
+                (process.clone(), divergence::probe_start(self.clone(), slot, builder.health()));
+            self.run.spawn(async move { process.ended.unless(probe).await.unwrap_or_default() });
+        }
         let node =
             match process.terminate.unless((self.launch)(builder, release, slot, process.clone())).await {
                 Some(Ok(node)) => node,
@@ -380,7 +399,13 @@ impl World {
             Error::Stopped(Stopped::Outdated { .. }) => self.outdated(slot, &what),
             Error::Start(why) if why.contains("the cluster has switched") => self.outdated(slot, &what),
             Error::Stopped(Stopped::Diverged { .. } | Stopped::StateChanged { .. }) => {
-                self.run.fail("version", what);
+                let mut host = lock(&self.hosts[slot].state);
+                if !host.may_have_diverged {
+                    return self.run.fail("version", what);
+                }
+                self.run.add_named(DIVERGED, 1);
+                // The error says to start with an empty directory, but the supervisor may restart the node first.
+                host.mishap = self.run.rng(Purpose::Operator).chance(0.5).then_some(Mishap::Wipe);
             }
             _ if process.io_failed.is_set() => {}
             _ => self.run.fail("stop", what),

@@ -12,6 +12,7 @@
 //! | `releases`, `bank` | the application; its clients and their checks |
 //! | `rollout` | upgrades hosts and rolls them back, and checks the switch |
 //! | `operator` | loses data, moves hosts, and repairs only what the nodes cannot |
+//! | `learner`, `divergence` | the workloads of these names |
 //! | `lab` | runs copies of the hosts' directories at other addresses |
 //! | `splits` | omits peers and restores backups, and checks that one cluster remains |
 //! | `service` | runs a user's service, or the `timers` or `tables` workload, on the same hosts |
@@ -20,9 +21,11 @@
 
 mod bank;
 mod disk;
+mod divergence;
 mod history;
 mod hosts;
 mod lab;
+mod learner;
 mod logs;
 mod node;
 mod operator;
@@ -61,6 +64,7 @@ const DEFEATS: &str = "stops for another cluster";
 const SWITCHES: &str = "versions switched during faults";
 const ROLLBACKS: &str = "hosts rolled back";
 const OUTDATED: &str = "old releases refused";
+const DIVERGED: &str = "stops for a corrupt state";
 const TOO_EARLY: &str = "commands before their version";
 const STATES_LOST: &str = "tables deleted or rolled back";
 const STATES_DAMAGED: &str = "damaged tables found";
@@ -69,7 +73,12 @@ const STATES_DAMAGED: &str = "damaged tables found";
 const PATIENCE: Duration = Duration::from_secs(120);
 
 pub(super) fn run(options: &Options, trace: Trace) -> (Result<Report, Violation>, Trace) {
-    simulate(options.seed, trace, |run| play(run, Plan::draw(options)))
+    let plan = match options.workload.as_deref() {
+        Some("learner") => Plan::for_learner(options),
+        Some("divergence") => Plan::for_divergence(options),
+        _ => Plan::draw(options),
+    };
+    simulate(options.seed, trace, |run| play(run, plan))
 }
 
 /// Like [`Run::simulate`], with the nodes' logs in the trace.
@@ -103,6 +112,10 @@ async fn play(run: Arc<Run>, plan: Plan) {
     if world.plan.upgrades {
         run.spawn(rollout::roll(world.clone()));
     }
+    if let Some(slot) = world.plan.learner {
+        run.spawn(learner::operate(world.clone(), slot));
+    }
+    let corruption = world.plan.diverges.map(|slot| run.spawn(divergence::corrupt(world.clone(), slot)));
     let clients = [(); 2].map(|()| run.spawn(bank::client(world.clone())));
     sleep(world.plan.duration).await;
     run.note(|| "the faults stop".to_owned());
@@ -111,6 +124,9 @@ async fn play(run: Arc<Run>, plan: Plan) {
     let recovery = async {
         if world.plan.upgrades {
             rollout::upgrade_all(&world);
+        }
+        if let Some(corruption) = corruption {
+            drop(corruption.await);
         }
         splits::until_one_cluster(&world).await;
         operator::until_whole(&world).await;

@@ -48,6 +48,10 @@ pub(super) struct Plan {
     pub(super) table_cache: usize,
     /// The only host that loses data, if tables can be lost. The history does not know whether they are intact.
     pub(super) victim: Option<usize>,
+    /// The host that starts once the operator has added it as a learner.
+    pub(super) learner: Option<usize>,
+    /// The host whose state is corrupted in memory.
+    pub(super) diverges: Option<usize>,
 }
 
 /// A host whose wall clock is off by a day.
@@ -177,6 +181,8 @@ impl Plan {
             wrong_clock: None,
             table_cache: 0,
             victim: None,
+            learner: None,
+            diverges: None,
         }
     }
 
@@ -204,6 +210,23 @@ impl Plan {
                 .then(|| WrongClock { slot: rng.index(founders), is_fast: rng.chance(0.7) }),
             ..plan
         }
+    }
+
+    pub(super) fn for_learner(options: &Options) -> Self {
+        let mut plan = Self::for_service(options, false);
+        plan.starts.push(0);
+        let ambush = Self::draw(options).ambush;
+        Self { learner: Some(plan.founders), lists_grow: false, trouble_interval: 2_000_000, ambush, ..plan }
+    }
+
+    /// Draws the settings for a cluster in which a majority always has the right state.
+    pub(super) fn for_divergence(options: &Options) -> Self {
+        let mut plan =
+            Self::for_service(&Options { nodes: options.nodes.max(Some(3)), ..options.clone() }, false);
+        plan.troubles.retain(|trouble| *trouble != Trouble::Wipe);
+        // A corrupt leader's snapshot would spread its state.
+        plan.snapshots.keep_entries = u64::MAX;
+        Self { diverges: Some(Rng::new(options.seed, Purpose::Rare).index(plan.founders)), ..plan }
     }
 
     /// Adds the settings and troubles for a service that has tables.

@@ -1,5 +1,7 @@
 //! The two releases of the bank.
 
+use std::cell::Cell;
+
 use quorate::{App, Builder, Error};
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +18,13 @@ pub(super) enum Release {
 pub(super) struct First {
     founder: usize,
     deposits: Vec<u64>,
+    /// Set by a read, so on one replica only.
+    #[serde(default, skip_serializing_if = "is_unset")]
+    pub(super) is_corrupt: Cell<bool>,
+}
+
+const fn is_unset(flag: &Cell<bool>) -> bool {
+    !flag.get()
 }
 
 #[derive(Serialize, Deserialize)]
@@ -79,14 +88,14 @@ impl App for Second {
 }
 
 impl From<First> for Second {
-    fn from(First { founder, deposits }: First) -> Self {
+    fn from(First { founder, deposits, .. }: First) -> Self {
         Self { founder, deposits, migrations: Vec::new(), later: 0 }
     }
 }
 
 /// Starts a node with an initial state that no other slot has.
 pub(super) async fn start(builder: Builder, release: Release, slot: usize) -> Result<AnyNode, Error> {
-    let initial = First { founder: slot, deposits: Vec::new() };
+    let initial = First { founder: slot, deposits: Vec::new(), is_corrupt: false.into() };
     let builder = builder.name(format!("slot {slot}")).verify_snapshots(slot != 1);
     match release {
         Release::First => builder.start(initial).await.map(AnyNode::new),

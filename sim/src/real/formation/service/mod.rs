@@ -128,12 +128,7 @@ async fn client(world: Arc<World>, application: Application) {
     let mut rng = world.run.rng(Purpose::Clients);
     loop {
         sleep(rng.exponential(THINK)).await;
-        let mut all = world.running();
-        if all.is_empty() {
-            continue;
-        }
-        let running = all.swap_remove(rng.index(all.len()));
-        drop(all);
+        let Some(running) = world.any_running(&mut rng) else { continue };
         let program = application.program(running.release);
         let client = program.client(&running.node, Random::new(rng.next()));
         let label = format!("a client of node {}", running.slot + 1);
