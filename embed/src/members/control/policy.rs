@@ -44,7 +44,7 @@ impl Policy {
             Kind::Add => Decision::Change(ChangeOp::Join(id)),
             // Since the request, the learner was promoted, or a running member has moved to the address.
             Kind::AddLearner if replaced.is_some_and(|old| raft.is_voter(old) || leader.answering.contains(&old)) => {
-                Decision::Refuse(MembershipError::AddressInUse)
+                Decision::Refuse(MembershipError::Refused("the member at this address still answers or votes".into()))
             }
             Kind::AddLearner => {
                 let learners = raft.learners().len().saturating_sub(raft.joining().len());
@@ -220,8 +220,8 @@ mod tests {
         let policy = Policy { max_learners: 1, alone: false };
         let replace = |old| policy.decide(&request, Some(NodeId(old)), &status);
         assert_eq!(replace(4), Decision::Change(ChangeOp::AddLearner(NodeId(6))));
-        assert_eq!(replace(5), Decision::Refuse(MembershipError::AddressInUse));
-        assert_eq!(replace(3), Decision::Refuse(MembershipError::AddressInUse));
+        assert!(matches!(replace(5), Decision::Refuse(MembershipError::Refused(_))));
+        assert!(matches!(replace(3), Decision::Refuse(MembershipError::Refused(_))));
     }
 
     #[test]
