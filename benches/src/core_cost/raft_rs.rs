@@ -69,12 +69,6 @@ pub(super) struct Nodes<H: Hop> {
     wire: VecDeque<(u64, H::Packet)>,
 }
 
-impl<H: Hop> fmt::Debug for Nodes<H> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Nodes").field("wire", &self.wire).finish_non_exhaustive()
-    }
-}
-
 struct Node {
     raw: RawNode<Store>,
     applied: Applied,
