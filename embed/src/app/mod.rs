@@ -262,3 +262,14 @@ pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {
         false
     }
 }
+
+#[cfg(test)]
+#[derive(Clone, Serialize, serde::Deserialize)]
+pub(crate) struct Nothing;
+
+#[cfg(test)]
+impl App for Nothing {
+    type Command = ();
+    type Reply = ();
+    fn apply(&mut self, (): ()) {}
+}

@@ -135,6 +135,7 @@ pub enum Kind {
     /// Adds a learner that is promoted once it has caught up.
     Add = 1,
     /// Adds a learner. If the request has the id and a URL of a learner, the same change removes that one.
+    /// Release e683e6d6 and older reject such a request, so propose it only once every member is upgraded.
     AddLearner = 2,
     /// Makes a learner a voter.
     Promote = 3,

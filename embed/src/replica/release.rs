@@ -47,14 +47,25 @@ impl Release {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::members::Record;
+    use crate::members::{Record, Registry};
+    use crate::{Machine, Replica, app::Nothing};
+
+    fn list(versions: &[u32]) -> MemberList {
+        let members = versions.iter().map(|version| Record { version: *version, ..Record::default() });
+        MemberList { members: members.collect(), ..MemberList::new() }
+    }
+
+    #[test]
+    fn a_learner_is_replaced_in_one_change_only_if_no_member_can_run_the_first_release() {
+        let mut replica = Replica::new(Machine::new(Nothing), None, std::sync::Arc::default()).unwrap();
+        for (other, raised_version, expected) in [(2, 0, false), (0, 0, false), (2, 3, false), (3, 3, true)] {
+            replica.members = MemberList { raised_version, ..list(&[PROTOCOL, other]) };
+            assert_eq!(replica.can_replace_learner(), expected, "{:?}", replica.members);
+        }
+    }
 
     #[test]
     fn the_common_release_is_the_minimum_of_each_part() {
-        let list = |versions: &[u32]| {
-            let members = versions.iter().map(|version| Record { version: *version, ..Record::default() });
-            MemberList { members: members.collect(), ..MemberList::new() }
-        };
         assert_eq!(Release::unpack(FIRST_VERSION), Release { protocol: 2, app: 1 });
         assert_eq!(Release { protocol: 3, app: MAX_APP_VERSION }.pack(), 0xffff_ff03);
         assert_eq!(Release::of_all(&list(&[0x203, 0x104])), Some(Release { protocol: 3, app: 2 }));

@@ -164,16 +164,7 @@ impl<S: Replicate> fmt::Debug for Context<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[derive(Clone, serde::Serialize, serde::Deserialize)]
-    struct Nothing;
-
-    impl crate::App for Nothing {
-        type Command = ();
-        type Reply = ();
-
-        fn apply(&mut self, (): ()) {}
-    }
+    use crate::app::Nothing;
 
     /// The first outputs of SplitMix64 for the seed 0.
     #[test]

@@ -214,6 +214,20 @@ mod tests {
     }
 
     #[test]
+    fn a_new_learner_replaces_the_member_that_has_its_url_among_others() {
+        let members = [Record { id: 4, peer_urls: vec!["a:1".into(), "b:1".into()], ..Record::default() }];
+        let request = |kind: Kind, url: &str| Request {
+            number: 1,
+            kind: kind.into(),
+            id: 5,
+            peer_urls: vec![url.into()],
+        };
+        assert_eq!(replaced_by(&request(Kind::AddLearner, "b:1"), &members), Some(NodeId(4)));
+        assert_eq!(replaced_by(&request(Kind::AddLearner, "b:2"), &members), None);
+        assert_eq!(replaced_by(&request(Kind::Add, "b:1"), &members), None);
+    }
+
+    #[test]
     fn only_a_silent_learner_is_replaced_even_at_the_limit() {
         let request = Request { kind: Kind::AddLearner.into(), id: 6, ..Request::default() };
         let status = leader(of(3, &[4, 5].map(NodeId).map(ChangeOp::AddLearner)), &[(5, 0)]);

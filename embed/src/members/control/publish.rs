@@ -57,16 +57,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::{super::view::View, *};
-    use crate::{Machine, Replica, members::RaftMembers};
-
-    #[derive(Clone, serde::Serialize, serde::Deserialize)]
-    struct Nothing;
-
-    impl crate::App for Nothing {
-        type Command = ();
-        type Reply = ();
-        fn apply(&mut self, (): ()) {}
-    }
+    use crate::{Machine, Replica, app::Nothing, members::RaftMembers};
 
     #[tokio::test]
     async fn a_stale_view_that_matches_does_not_prevent_publication() {
