@@ -48,6 +48,7 @@ struct Group {
     quarantined: BTreeSet<LogId>,
     /// The highest index of a snapshot that was usable before it was quarantined.
     compactable: Index,
+    file_lock: Arc<Mutex<()>>,
 }
 
 /// A published snapshot, which may have been damaged since.
@@ -128,6 +129,12 @@ impl Catalog {
     pub(crate) fn open(&self) -> Result<RwLockReadGuard<'_, bool>, Error> {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
         if *open { Ok(open) } else { Err(Error::Closed) }
+    }
+
+    /// Returns the lock that serializes a group's publications and quarantines. A replacement can have the name of
+    /// a damaged file, and must not be marked or moved in its place. Acquire it before [`Self::open`].
+    pub(super) fn file_lock(&self, id: GroupId) -> Arc<Mutex<()>> {
+        self.lock().get(&id).map(|group| Arc::clone(&group.file_lock)).unwrap_or_default()
     }
 
     /// Waits for directory operations in progress, and rejects further ones.

@@ -270,6 +270,8 @@ impl SnapshotWriter for RedbSnapshotWriter {
 
     fn publish(mut self) -> Result<SnapshotInfo, Error> {
         let catalog = Arc::clone(&self.catalog);
+        let file_lock = catalog.file_lock(self.name.group);
+        let _files = file_lock.lock();
         let _open = catalog.open()?;
         catalog.poison.check()?;
         catalog.check_group_exists(self.name.group)?;

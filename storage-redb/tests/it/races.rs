@@ -440,3 +440,36 @@ fn quarantine_allows_a_queued_compaction_and_ends_with_the_group() {
     store.remove(GROUP).unwrap();
     assert!(names(&disk).is_empty());
 }
+
+/// A repair pauses while it verifies or moves a damaged file, and a transfer replaces that file.
+#[test]
+fn quarantine_spares_a_concurrently_received_replacement() {
+    let kept = ["read", "rename"].map(|pause_at| {
+        let (disk, (pause, paused), (resume, resumed)) =
+            (Disk::new(), mpsc::channel(), mpsc::channel::<()>());
+        let resumed = Mutex::new(Some(resumed));
+        let directory = Hooked::new(OnDisk(disk.clone()), move |doing, name| {
+            let resumed =
+                resumed.lock().unwrap().take_if(|_| doing == pause_at && name.ends_with(".snapshot"));
+            if let Some(resumed) = resumed {
+                pause.send(()).unwrap();
+                let _transfer_is_blocked = resumed.recv_timeout(Duration::from_millis(300));
+            }
+            Ok(())
+        });
+        let store =
+            RedbStore::create_on(Options::default(), directory, IDENTITY, &[(GROUP, voters(&[1]))]).unwrap();
+        let (snapshots, info, last) = (store.snapshots(), announced(1, 3, b"state"), at(1, 3).last);
+        let taking = snapshots.take(GROUP, &at(1, 1)).unwrap();
+        stage(&store, &info, b"state").publish().unwrap();
+        disk.flip("0-0000000000000003-1.snapshot", 30, 1);
+        let repair =
+            thread::spawn(move || snapshots.quarantine_damaged(GROUP, Some(last)).and(taking.publish()));
+        paused.recv_timeout(Duration::from_secs(30)).unwrap();
+        stage(&store, &info, b"state").publish().unwrap();
+        drop(resume);
+        repair.join().unwrap().unwrap();
+        store.snapshots().open(GROUP, last).map(|reader| reader.is_some()).map_err(|error| error.to_string())
+    });
+    assert_eq!(kept, [Ok(true), Ok(true)]);
+}

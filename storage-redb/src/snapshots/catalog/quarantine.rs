@@ -37,6 +37,8 @@ impl Catalog {
         id: GroupId,
         suspect: Option<LogId>,
     ) -> Result<Vec<(LogId, String)>, Error> {
+        let file_lock = self.file_lock(id);
+        let _files = file_lock.lock();
         let failed = match suspect {
             Some(last) => self.verify(id, last)?.map(|what| (last, what)),
             None => None,
@@ -80,7 +82,8 @@ impl Catalog {
         verified.err().map(damage_of).transpose()
     }
 
-    /// Renames the group's quarantined files, keeping only the newest. A replacement must exist.
+    /// Renames the group's quarantined files, keeping only the newest. A replacement must exist, and the caller
+    /// must hold the [file lock](Self::file_lock).
     pub(crate) fn move_quarantined(&self, id: GroupId) {
         let quarantined = self.lock().get_mut(&id).map(|group| std::mem::take(&mut group.quarantined));
         for last in quarantined.into_iter().flatten() {
