@@ -5,10 +5,11 @@ use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 use bytes::Bytes;
 use itertools::Itertools as _;
 use quorate_core::{
-    Entry, Frozen, GroupId, LogId, Membership, NodeId, Sink, Source, StateError, StateMachine, Store,
+    Entry, Frozen, GroupId, LogId, Membership, NodeId, Sink, Snapshots, Source, StateError, StateMachine,
+    Store,
 };
 use quorate_runtime_tokio::{Builder, Host, MemoryNetwork, Node, SnapshotLimits, SnapshotPolicy, StartError};
-use quorate_storage_redb::{ArchiveReader, Identity, RedbStore};
+use quorate_storage_redb::{ArchiveReader, Identity, RedbSnapshots, RedbStore};
 use tokio::time::timeout;
 
 use crate::support::until;
@@ -21,6 +22,8 @@ const LIMIT: Duration = Duration::from_secs(30);
 struct Text {
     bytes: Vec<u8>,
     applied: LogId,
+    /// A snapshot to verify after the store has recovered it, and before the start opens it.
+    verifies: Option<(RedbSnapshots, LogId)>,
 }
 
 impl StateMachine for Text {
@@ -34,6 +37,9 @@ impl StateMachine for Text {
     }
 
     fn applied(&self) -> LogId {
+        if let Some((snapshots, last)) = &self.verifies {
+            snapshots.quarantine_damaged(GROUP, Some(*last)).unwrap();
+        }
         self.applied
     }
 
@@ -279,6 +285,18 @@ async fn start_falls_back_to_the_log_and_an_older_snapshot() {
             cluster.assert_repaired(1, damaged).await;
         }
     }
+}
+
+#[tokio::test]
+async fn start_falls_back_after_a_concurrent_quarantine() {
+    let mut cluster = Cluster::new(1, |cluster| cluster.keep_entries = 100).await;
+    let last = cluster.nodes[&1].snapshot().await.unwrap();
+    cluster.stop([1]).await;
+    Damage::Body.apply(&cluster.files(1, "snapshot")[0]);
+    let store = cluster.store(1);
+    let machine = Text { verifies: Some((store.snapshots(), last)), ..Text::default() };
+    cluster.nodes.insert(1, Node::builder(NodeId(1)).store(store).start(machine).await.unwrap());
+    cluster.write().await;
 }
 
 #[tokio::test]

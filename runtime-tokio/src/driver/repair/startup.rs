@@ -66,6 +66,11 @@ impl<S: StateMachine> Shared<S> {
             damaged.extend(last.filter(|_| is_lost).map(|last| (last, LOST_STATE.to_owned())));
             if reader.is_none() && last.is_some() {
                 *recovered = self.reopen(self.clone()).await?.recovered;
+                // A concurrent check may have quarantined the snapshot, but then it is not recovered again.
+                let again = recovered.snapshot.as_ref().map(|it| it.last).filter(|at| Some(*at) == last);
+                if let Some(at) = again.filter(|at| damaged.iter().all(|(other, _)| other != at)) {
+                    return Err(StartError::NoSnapshot { at });
+                }
             } else if (reader.is_some() && !is_lost) || recovered.base == LogId::ZERO {
                 let from = last.map_or(Index(0), |last| last.index);
                 if fetches > 0 {
@@ -92,7 +97,7 @@ impl<S: StateMachine> Shared<S> {
         }
     }
 
-    /// Opens the snapshot at `last` unless it is damaged. Adds what was quarantined to `damaged`.
+    /// Opens the snapshot at `last` unless it is damaged or gone. Adds what was quarantined to `damaged`.
     async fn open_checked(
         &self,
         last: Option<LogId>,
@@ -101,8 +106,12 @@ impl<S: StateMachine> Shared<S> {
     ) -> Result<Option<Box<dyn AnyReader>>, StartError> {
         let (store, group) = (self.host.queues().ok_or(StartError::HostClosed)?.snapshots, self.group);
         let check = move || {
+            // Verify before opening, because a reader would outlive a quarantine by a concurrent check.
+            let mut found = store.quarantine_damaged(group, last.filter(|_| verify))?;
             let opened = last.map_or(Ok(None), |last| store.open(group, last));
-            let found = store.quarantine_damaged(group, last.filter(|_| verify || opened.is_err()))?;
+            if opened.is_err() {
+                found.extend(store.quarantine_damaged(group, last)?);
+            }
             Ok::<_, StoreError>((opened, found))
         };
         let checked = self.host.runner.blocking(check).await.map_err(|_| StartError::StorePanicked)?;
@@ -113,7 +122,7 @@ impl<S: StateMachine> Shared<S> {
             self.report_damage(*at, reason);
         }
         damaged.extend(found);
-        intact.map(|at| opened.map_err(StartError::Store)?.ok_or(StartError::NoSnapshot { at })).transpose()
+        intact.map_or(Ok(None), |_| opened.map_err(StartError::Store))
     }
 
     async fn replace_from_peer(

@@ -1,6 +1,9 @@
 //! Direct transfers between two nodes.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use quorate_core::{GroupId, LogId, NodeId, Snapshot, SnapshotInfo, StateError, Store as _, Term};
 use tokio::time::timeout;
@@ -306,11 +309,18 @@ struct Odd {
     publish: Duration,
     /// The error of every attempt to receive or to open a snapshot.
     error: Option<&'static str>,
+    /// Set by the first verification, as if a concurrent one had just quarantined the snapshot.
+    quarantined: OnceLock<()>,
 }
 
 impl AnySnapshots for Odd {
     fn list(&self, group: GroupId) -> Result<Vec<SnapshotInfo>, StoreError> {
-        self.inner.list(group)
+        if self.quarantined.get().is_some() { Ok(Vec::new()) } else { self.inner.list(group) }
+    }
+
+    fn quarantine_damaged(&self, _: GroupId, _: Option<LogId>) -> Result<Vec<(LogId, String)>, StoreError> {
+        self.quarantined.get_or_init(|| ());
+        Ok(Vec::new())
     }
 
     fn take(&self, group: GroupId, snapshot: &Snapshot) -> Result<Box<dyn AnyWriter>, StoreError> {
@@ -363,7 +373,7 @@ pub(super) fn odd(
     World::with(limits, |node, store| {
         let inner: Arc<dyn AnySnapshots> = Arc::new(store.snapshots());
         if node == NodeId(id) {
-            return Arc::new(Odd { inner, publish, error });
+            return Arc::new(Odd { inner, publish, error, quarantined: OnceLock::new() });
         }
         inner
     })
@@ -377,6 +387,14 @@ async fn slow_publication_does_not_trip_the_stall_timeout() {
     let header = world.publish(1, GROUP, 100, &bytes);
     timeout(Duration::from_secs(60), attempt(&world, 2, &header)).await.unwrap().unwrap();
     arrived(&world, 2, &header, &bytes);
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_that_a_concurrent_check_quarantined_is_received_again() {
+    let world = odd(&limits(), 2, Duration::ZERO, None);
+    let [header, _] = [1, 2].map(|id| world.publish(id, GROUP, 100, b"state"));
+    attempt(&world, 2, &header).await.unwrap();
+    assert_eq!(world.counts(2).received_bytes, 5);
 }
 
 #[tokio::test(start_paused = true)]

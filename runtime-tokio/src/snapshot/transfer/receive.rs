@@ -104,9 +104,11 @@ impl Offer<'_> {
         let find = move || {
             for info in store.list(group).unwrap_or_default().into_iter().rev() {
                 let at = info.snapshot.last;
-                // Verified now, because a restore that fails stops the node.
+                // Verified now, because a restore that fails stops the node. Listed again, because only one of
+                // several concurrent checks reports the damage.
                 if (info == offered || at.index > last.index)
                     && store.quarantine_damaged(group, Some(at))?.iter().all(|(damaged, _)| *damaged != at)
+                    && store.list(group).unwrap_or_default().contains(&info)
                 {
                     return Ok(Some(info));
                 }
