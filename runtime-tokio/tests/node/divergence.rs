@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Adds up bytes; but what it adds depends on something that is not in the log, as a bug would have it.
-struct Sums {
+pub(crate) struct Sums {
     sum: u64,
     commands: u64,
     /// After so many commands it adds one too much, once.
@@ -31,7 +31,7 @@ struct Sums {
 }
 
 impl Sums {
-    fn new(wrong_after: Option<u64>) -> Self {
+    pub(crate) fn new(wrong_after: Option<u64>) -> Self {
         Self { sum: 0, commands: 0, wrong_after, nudge: Arc::default(), diverged_at: None }
     }
 }

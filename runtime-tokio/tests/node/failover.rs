@@ -2,20 +2,15 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
-use bytes::Bytes;
-use quorate_core::{Config, GroupId, Message, NodeId, Term};
-use quorate_runtime_tokio::{BoxFuture, ForwardError, Inbound, Transport};
+use quorate_core::{Config, NodeId, Term};
 use tokio::time::sleep;
 
 use crate::support::{Cluster, LONG, until, within};
+use crate::tap::Tap;
 
 /// No test waits this long, so every election has another cause.
 const NEVER: Duration = Duration::from_secs(3600);
@@ -27,55 +22,9 @@ fn timing(config: &mut Config) {
     config.heartbeat_interval = HEARTBEAT;
 }
 
-/// A transport through which the test makes reports.
-struct Reporter {
-    inner: Arc<dyn Transport>,
-    inbound: OnceLock<Arc<dyn Inbound>>,
-    /// Whether a probe finds the peer's process ended.
-    confirms: AtomicBool,
-}
-
-impl Reporter {
-    fn report(&self, peer: NodeId) {
-        let inbound = self.inbound.get().unwrap();
-        inbound.unreachable(peer);
-        inbound.ended(peer);
-    }
-}
-
-impl fmt::Debug for Reporter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.inner.fmt(f)
-    }
-}
-
-impl Transport for Reporter {
-    fn start(&self, inbound: Arc<dyn Inbound>) {
-        self.inner.start(self.inbound.get_or_init(|| inbound).clone());
-    }
-
-    fn send(&self, group: GroupId, to: NodeId, message: Message) {
-        self.inner.send(group, to, message);
-    }
-
-    fn forward(&self, group: GroupId, to: NodeId, request: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
-        self.inner.forward(group, to, request)
-    }
-
-    fn probe(&self, peer: NodeId) {
-        if self.confirms.load(Relaxed) {
-            self.report(peer);
-        }
-    }
-
-    fn shutdown(&self) -> BoxFuture<()> {
-        self.inner.shutdown()
-    }
-}
-
 struct Reporting {
     cluster: Cluster,
-    reporters: BTreeMap<NodeId, Arc<Reporter>>,
+    reporters: BTreeMap<NodeId, Arc<Tap>>,
     leader: NodeId,
     followers: Vec<NodeId>,
     term: Term,
@@ -84,9 +33,7 @@ struct Reporting {
 async fn start(mut cluster: Cluster) -> Reporting {
     let mut reporters = BTreeMap::new();
     for id in cluster.ids() {
-        let inner = cluster.network.transport(id);
-        let reporter =
-            Arc::new(Reporter { inner, inbound: OnceLock::new(), confirms: AtomicBool::new(false) });
+        let reporter = Arc::new(Tap::new(cluster.network.transport(id)));
         reporters.insert(id, reporter.clone());
         cluster.start_over(id, reporter, |builder| builder.config(timing).request_timeout(LONG)).await;
     }

@@ -27,3 +27,4 @@ mod single;
 mod snapshots;
 mod startup;
 mod support;
+mod tap;

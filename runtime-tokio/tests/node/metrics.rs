@@ -2,16 +2,14 @@
 //!
 //! Each test has a recorder of its own, for its own thread: on that its nodes are started, and all their tasks run.
 
-use crate::support;
+use crate::{divergence::Sums, support};
 
 use std::{collections::BTreeMap, num::NonZeroU64};
 
 use bytes::Bytes;
 use metrics::LocalRecorderGuard;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
-use quorate_core::{
-    Body, Entry, GroupId, Index, LogId, Membership, Message, NodeId, Snapshot, StateMachine, Term,
-};
+use quorate_core::{Body, GroupId, Index, LogId, Membership, Message, NodeId, Snapshot, Term};
 use quorate_runtime_tokio::{
     ControlError, Host, MemoryNetwork, MemoryStore, MetricsLevel, Node, ProposeError, SnapshotError,
     SnapshotPolicy,
@@ -310,22 +308,6 @@ async fn counts_refused_requests_and_messages() {
     within(node.shutdown()).await;
 }
 
-/// Each node's state is another.
-struct Odd(u64);
-
-impl StateMachine for Odd {
-    type Command = Bytes;
-    type Reply = Bytes;
-
-    fn apply(&mut self, entry: &Entry) -> Bytes {
-        entry.payload.clone()
-    }
-
-    fn state_hash(&self) -> Option<u64> {
-        Some(self.0)
-    }
-}
-
 #[tokio::test]
 async fn counts_divergences() {
     let mut seen = Seen::record();
@@ -335,7 +317,7 @@ async fn counts_divergences() {
         let builder = Node::builder(id).election_timeout(ELECTION).request_timeout(LONG / 2);
         let builder = builder.compare_state_every(NonZeroU64::MIN).transport(network.transport(id));
         let store = MemoryStore::new(Membership::of_voters(ids));
-        nodes.push(builder.store(store).start(Odd(id.0)).await.unwrap());
+        nodes.push(builder.store(store).start(Sums::new((id.0 == 1).then_some(1))).await.unwrap());
     }
     for node in &nodes {
         let mut found = node.divergences();

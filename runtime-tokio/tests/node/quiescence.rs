@@ -22,6 +22,7 @@ use crate::{
     health::all_asleep,
     pause::Test,
     support::{ELECTION, LONG, Place, Words, spawn_propose, until, virtual_host, within},
+    tap::Tap,
 };
 
 // ---- a group that ends while its process lives: no transport notices ----
@@ -195,28 +196,7 @@ async fn absent_member_does_not_prevent_quiescence() {
     all_asleep(&nodes).await;
 }
 
-/// A transport that says nothing of touch.
-#[derive(Debug)]
-struct Mute(Arc<dyn Transport>);
-
-impl Transport for Mute {
-    fn start(&self, inbound: Arc<dyn Inbound>) {
-        self.0.start(Arc::new(Ears(inbound)));
-    }
-
-    fn send(&self, group: GroupId, to: NodeId, message: Message) {
-        self.0.send(group, to, message);
-    }
-
-    fn forward(&self, group: GroupId, to: NodeId, request: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
-        self.0.forward(group, to, request)
-    }
-
-    fn shutdown(&self) -> BoxFuture<()> {
-        self.0.shutdown()
-    }
-}
-
+/// Drops reachability reports.
 struct Ears(Arc<dyn Inbound>);
 
 impl Inbound for Ears {
@@ -239,7 +219,9 @@ async fn quiesces_without_reachability_reports() {
     let network = MemoryNetwork::new();
     let mut nodes = Vec::new();
     for id in IDS {
-        nodes.push(start(id, Arc::new(Mute(network.transport(id)))).await);
+        let mut mute = Tap::new(network.transport(id));
+        mute.wrap_inbound = |inbound| Arc::new(Ears(inbound));
+        nodes.push(start(id, Arc::new(mute)).await);
     }
     for round in 0..3 {
         within(nodes[round].propose(format!("{round}"))).await.unwrap();

@@ -57,7 +57,7 @@ impl StateMachine for Count {
 type Restore = fn(&mut u8, &mut dyn Source) -> Result<(), StateError>;
 
 /// Counts commands, and restores with the given function.
-struct Custom(u8, Restore);
+pub(crate) struct Custom(pub(crate) u8, pub(crate) Restore);
 
 impl StateMachine for Custom {
     type Command = Bytes;

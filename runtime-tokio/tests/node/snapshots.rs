@@ -6,7 +6,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering::SeqCst},
+        atomic::{AtomicU64, Ordering::SeqCst},
     },
     task::{Context, Poll},
     thread,
@@ -15,12 +15,12 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{
-    ChangeOp, Entry, Frozen, GroupId, Index, LogId, Membership, MembershipChange, Message, NodeId, RoleKind,
-    Run, Sink, Source, StateError, StateMachine, Term,
+    ChangeOp, Entry, Frozen, GroupId, Index, LogId, Membership, MembershipChange, NodeId, RoleKind, Run,
+    Sink, Source, StateError, StateMachine, Term,
 };
 use quorate_runtime_tokio::{
-    BoxFuture, BoxStream, Builder, ForwardError, Host, Inbound, MemoryStore, Node, SnapshotError,
-    SnapshotLimits, SnapshotPolicy, SnapshotSourcing, StartError, StopReason, Transport,
+    BoxStream, Builder, Host, MemoryStore, Node, SnapshotError, SnapshotLimits, SnapshotPolicy,
+    SnapshotSourcing, StartError, StopReason,
 };
 use tokio::{
     io::{AsyncWrite, WriteHalf},
@@ -31,10 +31,13 @@ use tokio::{
 
 use crate::{
     overload::hold,
+    record::Nothing,
+    safeguards::Custom,
     support::{
         Cluster, ELECTION, GROUP, Place, Words, alone, spawn_propose, start_alone, start_alone_with, until,
         until_status, within,
     },
+    tap::Tap,
 };
 
 /// Takes one every 100 entries, and keeps 20.
@@ -62,10 +65,7 @@ async fn cluster(limits: &SnapshotLimits) -> Cluster {
 }
 
 /// Words of 1,000 bytes or so, no two the same.
-async fn propose<S: StateMachine<Command = Bytes, Reply = Place>>(
-    node: &Node<S>,
-    words: std::ops::Range<u32>,
-) {
+async fn propose<S: StateMachine<Command = Bytes>>(node: &Node<S>, words: std::ops::Range<u32>) {
     for n in words {
         within(node.propose(Bytes::from(format!("{n:-<1000}")))).await.unwrap();
     }
@@ -189,44 +189,7 @@ async fn a_learner_joins_by_a_snapshot() {
     cluster.shutdown().await;
 }
 
-/// Streams break after so many bytes, as long as there are any to break.
-#[derive(Debug)]
-struct Brittle {
-    inner: Arc<dyn Transport>,
-    breaks: Arc<AtomicI64>,
-    opened: Arc<AtomicU64>,
-    after: usize,
-}
-
-impl Transport for Brittle {
-    fn start(&self, inbound: Arc<dyn Inbound>) {
-        self.inner.start(inbound);
-    }
-
-    fn send(&self, group: GroupId, to: NodeId, message: Message) {
-        self.inner.send(group, to, message);
-    }
-
-    fn forward(&self, group: GroupId, to: NodeId, request: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
-        self.inner.forward(group, to, request)
-    }
-
-    fn open(&self, group: GroupId, to: NodeId) -> BoxFuture<Result<BoxStream, ForwardError>> {
-        self.opened.fetch_add(1, SeqCst);
-        let breaks = self.breaks.fetch_sub(1, SeqCst) > 0;
-        let left = if breaks { self.after } else { usize::MAX };
-        let opening = self.inner.open(group, to);
-        Box::pin(async move {
-            let (reader, inner) = tokio::io::split(opening.await?);
-            Ok(Box::new(tokio::io::join(reader, Short { inner, left })) as BoxStream)
-        })
-    }
-
-    fn shutdown(&self) -> BoxFuture<()> {
-        self.inner.shutdown()
-    }
-}
-
+/// A stream that breaks after `left` bytes.
 struct Short {
     inner: WriteHalf<BoxStream>,
     left: usize,
@@ -257,13 +220,16 @@ impl AsyncWrite for Short {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_transfer_resumes() {
     let mut cluster = Cluster::of(3);
-    let (breaks, opened) = (Arc::new(AtomicI64::new(5)), Arc::new(AtomicU64::new(0)));
+    let opened = Arc::new(AtomicU64::new(0));
     for id in cluster.ids() {
-        let (breaks, opened) = (breaks.clone(), opened.clone());
-        let inner = cluster.network.transport(id);
-        let brittle = Arc::new(Brittle { inner, breaks, opened, after: 60_000 });
+        let (opened, mut brittle) = (opened.clone(), Tap::new(cluster.network.transport(id)));
+        brittle.wrap_stream = Arc::new(move |stream| {
+            let left = if opened.fetch_add(1, SeqCst) < 5 { 60_000 } else { usize::MAX };
+            let (reader, inner) = tokio::io::split(stream);
+            Box::new(tokio::io::join(reader, Short { inner, left }))
+        });
         let change = |builder: Builder<Words>| builder.snapshots(often()).snapshot_limits(small_chunks());
-        cluster.start_over(id, brittle, change).await;
+        cluster.start_over(id, Arc::new(brittle), change).await;
     }
     let left = cluster.others(cluster.leader().await)[0];
     // Its state is of about 400 KB.
@@ -390,22 +356,6 @@ async fn leader_keeps_the_log_after_a_relayed_snapshot() {
     cluster.shutdown().await;
 }
 
-/// Takes no snapshot on.
-struct Refuses;
-
-impl StateMachine for Refuses {
-    type Command = Bytes;
-    type Reply = Place;
-
-    fn apply(&mut self, _: &Entry) -> Place {
-        Place(1)
-    }
-
-    fn restore(&mut self, _: &mut dyn Source) -> Result<(), StateError> {
-        Err("of another release".into())
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_restore_of_a_received_snapshot_stops_the_node() {
     let mut cluster = Cluster::of(3);
@@ -417,19 +367,20 @@ async fn failed_restore_of_a_received_snapshot_stops_the_node() {
     until(|| (entries(&cluster.stores[&leader], GROUP) < 250).then_some(())).await;
     let third = NodeId(3);
     let builder = || {
-        Node::<Refuses>::builder(third)
+        Node::builder(third)
             .election_timeout(ELECTION)
             .transport(cluster.network.transport(third))
             .store(cluster.stores[&third].clone())
     };
-    let node = builder().start(Refuses).await.unwrap();
+    let refuses = || Custom(0, |_, _| Err("of another release".into()));
+    let node = builder().start(refuses()).await.unwrap();
     let why = within(node.stopped()).await.why;
     let StopReason::Restore { at, message } = &why else { panic!("{why}") };
     assert!(at.index > Index(50) && message.contains("of another release"), "{why}");
     within(node.shutdown()).await;
     drop(node);
     // Nor does it start from it.
-    let again = builder().start(Refuses).await.map(|_| ());
+    let again = builder().start(refuses()).await.map(|_| ());
     assert!(matches!(again, Err(StartError::Restore { .. })), "{again:?}");
     cluster.shutdown().await;
 }
@@ -437,57 +388,21 @@ async fn failed_restore_of_a_received_snapshot_stops_the_node() {
 #[tokio::test]
 async fn machine_without_snapshots_keeps_its_log() {
     let store = alone();
-    let node = Node::builder(NodeId(1)).store(store.clone()).snapshots(often()).start(Refuses).await.unwrap();
+    let node = Node::builder(NodeId(1)).store(store.clone()).snapshots(often()).start(Nothing).await.unwrap();
     propose(&node, 0..300).await;
     assert_eq!(within(node.snapshot()).await, Err(SnapshotError::Unsupported));
     assert_eq!(entries(&store, GROUP), 301);
     within(node.shutdown()).await;
 }
 
-/// Counts how many of its kind are being written.
-#[derive(Default)]
-struct Watched(Arc<Gauge>);
-
-#[derive(Default)]
-struct Gauge {
-    now: AtomicUsize,
-    most: AtomicUsize,
-}
-
-impl StateMachine for Watched {
-    type Command = Bytes;
-    type Reply = Place;
-
-    fn apply(&mut self, _: &Entry) -> Place {
-        Place(1)
-    }
-
-    fn freeze(&self) -> Option<Box<dyn Frozen>> {
-        Some(Box::new(Self(self.0.clone())))
-    }
-}
-
-impl Frozen for Watched {
-    fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        let now = self.0.now.fetch_add(1, SeqCst) + 1;
-        self.0.most.fetch_max(now, SeqCst);
-        for _ in 0..10 {
-            out.put(b"x")?;
-            thread::sleep(Duration::from_millis(5));
-        }
-        self.0.now.fetch_sub(1, SeqCst);
-        Ok(())
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn host_takes_one_snapshot_at_a_time() {
     let host = Host::builder(NodeId(1)).start(MemoryStore::default()).unwrap();
-    let gauge = Arc::new(Gauge::default());
+    let machine = Slow { time: Duration::from_millis(50), ..Slow::default() };
     let mut nodes = Vec::new();
     for group in (1..=5).map(GroupId) {
         host.create(group, Membership::of_voters([NodeId(1)])).await.unwrap();
-        let node = host.group(group).start(Watched(gauge.clone())).await.unwrap();
+        let node = host.group(group).start(machine.clone()).await.unwrap();
         within(node.propose("word")).await.unwrap();
         nodes.push(node);
     }
@@ -497,7 +412,8 @@ async fn host_takes_one_snapshot_at_a_time() {
         let (taken, _node) = within(taking).await.unwrap();
         assert_eq!(taken, Ok(LogId::new(Term(1), Index(2))));
     }
-    assert_eq!((gauge.most.load(SeqCst), host.snapshot_counts().taken), (1, 5));
+    assert!(machine.attempts.lock().unwrap().as_flattened().is_sorted(), "two snapshots overlapped");
+    assert_eq!(host.snapshot_counts().taken, 5);
     within(host.shutdown()).await;
 }
 
@@ -535,7 +451,7 @@ impl StateMachine for Gated {
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
-        Some(Box::new(Watched::default()))
+        Some(Box::new(Slow { time: Duration::from_millis(50), ..Slow::default() }))
     }
 
     fn restore(&mut self, _: &mut dyn Source) -> Result<(), StateError> {
@@ -649,13 +565,17 @@ async fn transfer_speeds_up_only_if_allowed_and_proposals_stay_fast() {
     assert!(fixed >= 14 && fast <= 4 && slowed >= 14, "{fixed} s, {fast} s, {slowed} s");
 }
 
-/// Fails to write a snapshot, more slowly than [`SLOW_PAUSE`], and records when each attempt began and ended.
+/// Takes `time` to write a snapshot, and records when each attempt began and ended.
 #[derive(Clone, Default)]
-struct FailsSlowly(Arc<Mutex<Vec<[std::time::Instant; 2]>>>);
+struct Slow {
+    time: Duration,
+    fails: bool,
+    attempts: Arc<Mutex<Vec<[std::time::Instant; 2]>>>,
+}
 
 const SLOW_PAUSE: Duration = Duration::from_millis(200);
 
-impl StateMachine for FailsSlowly {
+impl StateMachine for Slow {
     type Command = Bytes;
     type Reply = Place;
 
@@ -668,25 +588,25 @@ impl StateMachine for FailsSlowly {
     }
 }
 
-impl Frozen for FailsSlowly {
-    fn write(&self, _: &mut dyn Sink) -> Result<(), StateError> {
+impl Frozen for Slow {
+    fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
         let began = std::time::Instant::now();
-        thread::sleep(SLOW_PAUSE * 2);
-        self.0.lock().unwrap().push([began, std::time::Instant::now()]);
-        Err("no snapshot today".into())
+        thread::sleep(self.time);
+        self.attempts.lock().unwrap().push([began, std::time::Instant::now()]);
+        if self.fails { Err("no snapshot today".into()) } else { out.put(b"x") }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_pause_after_a_failed_snapshot_counts_from_its_failure() {
-    let (machine, policy) =
-        (FailsSlowly::default(), SnapshotPolicy { entries: 1, min_pause: SLOW_PAUSE, ..often() });
+    let machine = Slow { time: SLOW_PAUSE * 2, fails: true, ..Slow::default() };
+    let policy = SnapshotPolicy { entries: 1, min_pause: SLOW_PAUSE, ..often() };
     let node =
         Node::builder(NodeId(1)).store(alone()).snapshots(policy).start(machine.clone()).await.unwrap();
     // The start has tried a snapshot of its own.
-    machine.0.lock().unwrap().clear();
+    machine.attempts.lock().unwrap().clear();
     propose(&node, 0..2).await;
-    let attempts = until(|| Some(machine.0.lock().unwrap().clone()).filter(|all| all.len() > 1)).await;
+    let attempts = until(|| Some(machine.attempts.lock().unwrap().clone()).filter(|all| all.len() > 1)).await;
     let pause = attempts[1][0] - attempts[0][1];
     assert!(pause >= SLOW_PAUSE / 2, "{pause:?}");
 }

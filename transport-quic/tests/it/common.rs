@@ -361,22 +361,12 @@ static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
 
 /// Starts to keep the log.
 pub(crate) fn logs() {
-    struct Writer;
-    impl io::Write for Writer {
-        fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-            LOG.lock().unwrap().extend_from_slice(line);
-            Ok(line.len())
-        }
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         tracing_subscriber::fmt()
             .with_env_filter("quorate_transport_quic=debug")
             .with_ansi(false)
-            .with_writer(|| Writer)
+            .with_writer(|| tracing_subscriber::fmt::MakeWriter::make_writer(&LOG))
             .init();
     });
 }

@@ -305,38 +305,26 @@ fn fuzzing_finds_bugs_that_shrink_and_replay() {
     shrinks_and_replays(&simulation, &failure);
 }
 
-/// A ledger for `Builder::machine`.
-struct Queried(Ledger);
-
-impl StateMachine for Queried {
-    type Command = Bytes;
-    type Reply = Bytes;
-
-    fn apply(&mut self, entry: &Entry) -> Bytes {
-        self.0.apply(entry)
-    }
-}
-
-impl Replicated for Queried {
+impl Replicated for Ledger {
     fn snapshot(&self) -> State {
         let mut bytes = Vec::new();
-        self.0.freeze().unwrap().write(&mut bytes).unwrap();
+        self.freeze().unwrap().write(&mut bytes).unwrap();
         State::new(bytes)
     }
 
     fn restored(state: &State) -> Result<Self, String> {
-        let mut ledger = Ledger::new(None, PLAIN);
+        let mut ledger = Self::new(None, PLAIN);
         ledger.restore(&mut &state.bytes()[..]).map_err(|error| error.to_string())?;
-        Ok(Self(ledger))
+        Ok(ledger)
     }
 
     fn digest(&self) -> u64 {
-        self.0.book().fees
+        self.book().fees
     }
 }
 
 fn replicated(bug: Bug) -> Builder {
-    short().machine(move || Queried(Ledger::new(Some(bug), PLAIN))).commands(command)
+    short().machine(move || Ledger::new(Some(bug), PLAIN)).commands(command)
 }
 
 #[test]
