@@ -5,8 +5,8 @@
 //! until all nodes are idle. It checks that every node has committed and applied them. Commands are built in
 //! advance; a library that copies them into its log pays for the copy, and one that can share them does.
 //!
-//! [`quorate`](mod@quorate) and [`raft_rs`] run with and without their codecs on every hop, and [`omni`] and
-//! [`openraft`](mod@openraft) without. [`idle`] measures groups that only run their timers.
+//! [`quorate`](mod@quorate) and `raft_rs` run with and without their codecs on every hop, and `omni` and
+//! `openraft` without. [`idle`] measures groups that only run their timers.
 
 pub mod cli;
 pub mod idle;
