@@ -11,10 +11,15 @@ use quorate_core::{
     EntryKind, GroupId, HardState, Incarnation, Index, Load, LoadId, Loaded, LogId, LogReader, Membership,
     NodeId, Rebase, Run, Snapshot, SnapshotInfo, SnapshotWriter, Snapshots, Store, Term, Write,
 };
-use quorate_storage_redb::{Error, Identity, RedbStore};
+use quorate_storage_redb::{Directory, Error, Identity, Options, RedbSnapshotWriter, RedbStore};
 
 pub const IDENTITY: Identity =
     Identity { cluster: 0x5EED_0000_0000_0000_0000_0000_0000_0001, node: NodeId(3) };
+
+/// Creates a store with one group of three voters.
+pub fn create_store(options: Options, directory: impl Directory, group: GroupId) -> RedbStore {
+    RedbStore::create_on(options, directory, IDENTITY, &[(group, voters(&[1, 2, 3]))]).unwrap()
+}
 
 /// An empty write; its public fields are filled in by the caller.
 pub fn write(group: GroupId, incarnation: Incarnation, seq: u64) -> Write {
@@ -46,11 +51,24 @@ pub fn voters(ids: &[u64]) -> Membership {
     Membership::of_voters(ids.iter().copied().map(NodeId))
 }
 
+/// A snapshot of the group that [`create_store`] creates.
+pub fn at(term: u64, index: u64) -> Snapshot {
+    Snapshot { last: id(term, index), membership: voters(&[1, 2, 3]) }
+}
+
 /// Publishes a snapshot, with a few bytes in it.
 pub fn publish(store: &RedbStore, group: GroupId, snapshot: &Snapshot) -> SnapshotInfo {
     let mut writer = store.snapshots().take(group, snapshot).unwrap();
     writer.write(format!("the state at {}", snapshot.last).as_bytes()).unwrap();
     writer.publish().unwrap()
+}
+
+/// Begins to receive a snapshot, and syncs these bytes of it.
+pub fn stage(store: &RedbStore, group: GroupId, info: &SnapshotInfo, bytes: &[u8]) -> RedbSnapshotWriter {
+    let mut writer = store.snapshots().receive(group, info).unwrap();
+    writer.write(bytes).unwrap();
+    writer.sync().unwrap();
+    writer
 }
 
 /// The whole log above `base`, read through a reader with loads of a few sizes.

@@ -20,10 +20,11 @@ use quorate_storage_redb::{Error, Options, RedbStore};
 use crate::common::{
     IDENTITY,
     contents::{Contents, Files, SECTOR, contents},
+    create_store,
     hooked::Hooked,
     id,
     on_disk::{OnDisk, power_failure},
-    voters, write,
+    stage, voters, write,
 };
 
 const GROUP: GroupId = GroupId(1);
@@ -43,10 +44,6 @@ enum Newest {
     Append,
     Compact,
     Install,
-}
-
-fn create(options: Options, disk: &Disk) -> RedbStore {
-    RedbStore::create_on(options, OnDisk(disk.clone()), IDENTITY, &[(GROUP, voters(&[1, 2, 3]))]).unwrap()
 }
 
 fn commands(term: u64, first: u64, count: u64) -> Run {
@@ -99,9 +96,7 @@ fn workload(store: &mut RedbStore, newest: Newest, before: impl FnOnce()) {
         }),
         Newest::Install => {
             let info = SnapshotInfo { snapshot: at(id(2, 70)), bytes: 5, checksum: crc32c::crc32c(b"later") };
-            let mut received = store.snapshots().receive(GROUP, &info).unwrap();
-            received.write(b"later").unwrap();
-            received.publish().unwrap();
+            stage(store, GROUP, &info, b"later").publish().unwrap();
             next(&|made| made.rebase = Some(Box::new(Rebase::Install(at(id(2, 70))))))
         }
     };
@@ -127,7 +122,7 @@ struct Killed {
 fn killed(options: Options, newest: Newest, last: impl FnOnce(&mut RedbStore)) -> Killed {
     let disk = Disk::new();
     disk.record();
-    let mut store = create(options, &disk);
+    let mut store = create_store(options, OnDisk(disk.clone()), GROUP);
     let mut before = Files::default();
     workload(&mut store, newest, || before = Files::of_disk(&disk));
     last(&mut store);
@@ -255,7 +250,7 @@ fn detects_a_rolled_back_database() {
     let killed = killed(options(), Newest::Append, |_| {});
     let mut older = Files::default();
     let disk = Disk::new();
-    let mut store = create(killed.options, &disk);
+    let mut store = create_store(killed.options, OnDisk(disk.clone()), GROUP);
     workload(&mut store, Newest::Append, || older = Files::of_disk(&disk));
     let live = &killed.live.0[STORE];
     let file = older.0.get_mut(STORE).unwrap();

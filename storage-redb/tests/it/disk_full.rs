@@ -17,7 +17,9 @@ use quorate_core::{
 use quorate_runtime_tokio::conformance::Disk;
 use quorate_storage_redb::{Error, Options, RedbStore};
 
-use crate::common::{IDENTITY, commit_first, hooked::Hooked, on_disk::OnDisk, read_log, voters, write};
+use crate::common::{
+    IDENTITY, at, commit_first, create_store, hooked::Hooked, on_disk::OnDisk, read_log, stage, voters, write,
+};
 
 const GROUP: GroupId = GroupId(0);
 const INSIDE: &str = "QUORATE_TEST_DISK_FULL";
@@ -63,14 +65,13 @@ fn rejects_a_snapshot_that_would_fill_the_disk() {
     let disk = Disk::new();
     let directory = Hooked::new(OnDisk(disk.clone()), |_, _| Ok(()));
     directory.free.store(1 << 20, Relaxed);
-    let groups = [(GROUP, voters(&[1, 2, 3]))];
-    let mut store = RedbStore::create_on(Options::default(), directory, IDENTITY, &groups).unwrap();
+    let mut store = create_store(Options::default(), directory, GROUP);
     store.recover(GROUP).unwrap();
     let staged = || disk.list().unwrap().iter().any(|name| name.ends_with(".receiving"));
     // As much again is to be left.
     for (bytes, fits) in [(1 << 19, true), ((1 << 19) + 1, false)] {
-        let snapshot = Snapshot { last: LogId::new(Term(1), Index(5)), membership: voters(&[1, 2, 3]) };
-        let begun = store.snapshots().receive(GROUP, &SnapshotInfo { snapshot, bytes, checksum: 0 });
+        let begun =
+            store.snapshots().receive(GROUP, &SnapshotInfo { snapshot: at(1, 5), bytes, checksum: 0 });
         assert_eq!((begun.as_ref().err().is_none_or(is_full), begun.is_ok(), staged()), (true, fits, fits));
     }
 }
@@ -81,11 +82,9 @@ fn snapshot_is_aborted_when_free_space_runs_low() {
     const MIB: u64 = 1 << 20;
     let directory = Hooked::new(OnDisk::new(), |_, _| Ok(()));
     let free = directory.free.clone();
-    let groups = [(GROUP, voters(&[1, 2, 3]))];
-    let mut store = RedbStore::create_on(Options::default(), directory, IDENTITY, &groups).unwrap();
+    let mut store = create_store(Options::default(), directory, GROUP);
     store.recover(GROUP).unwrap();
     let snapshots = store.snapshots();
-    let at = |index| Snapshot { last: LogId::new(Term(1), Index(index)), membership: voters(&[1, 2, 3]) };
     let part = vec![7; 9 * MIB as usize];
     let mut index = 0;
     // Half a MiB of 20 has come when it is looked first. How much is to come of one that is taken isn't known: it is looked again 1 MiB later. 8 stay for the log.
@@ -94,9 +93,9 @@ fn snapshot_is_aborted_when_free_space_runs_low() {
             free.store(u64::MAX, Relaxed);
             // Another one each time: it would go on with the last.
             index += 1;
-            let info = SnapshotInfo { snapshot: at(index), bytes: 20 * MIB, checksum: 0 };
+            let info = SnapshotInfo { snapshot: at(1, index), bytes: 20 * MIB, checksum: 0 };
             let begun =
-                if taken { snapshots.take(GROUP, &at(index)) } else { snapshots.receive(GROUP, &info) };
+                if taken { snapshots.take(GROUP, &at(1, index)) } else { snapshots.receive(GROUP, &info) };
             let mut writer = begun.unwrap();
             free.store(room, Relaxed);
             // Whoever receives syncs it as often as it likes.
@@ -112,16 +111,11 @@ fn snapshot_is_aborted_when_free_space_runs_low() {
 #[test]
 fn opens_on_a_disk_filled_by_partial_snapshots() {
     let disk = Disk::new();
-    let groups = [(GROUP, voters(&[1, 2, 3]))];
-    let mut store =
-        RedbStore::create_on(Options::default(), OnDisk(disk.clone()), IDENTITY, &groups).unwrap();
+    let mut store = create_store(Options::default(), OnDisk(disk.clone()), GROUP);
     commit_first(&mut store, GROUP, None, commands(1, 1, 0));
-    let at = Snapshot { last: LogId::new(Term(1), Index(9)), membership: voters(&[1, 2, 3]) };
-    let info = SnapshotInfo { snapshot: at.clone(), bytes: 1 << 20, checksum: 0 };
-    let mut received = store.snapshots().receive(GROUP, &info).unwrap();
-    received.write(&[7; 100_000]).unwrap();
-    received.sync().unwrap();
-    let mut taken = store.snapshots().take(GROUP, &at).unwrap();
+    let info = SnapshotInfo { snapshot: at(1, 9), bytes: 1 << 20, checksum: 0 };
+    let _received = stage(&store, GROUP, &info, &[7; 100_000]);
+    let mut taken = store.snapshots().take(GROUP, &at(1, 9)).unwrap();
     taken.write(&[7; 100_000]).unwrap();
     // Killed: nobody tidies up.
     let image = disk.copy();

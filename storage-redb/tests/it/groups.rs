@@ -3,14 +3,13 @@
 use std::{fs, path::Path};
 
 use quorate_core::{
-    GroupId, Index, LogId, Membership, Rebase, Run, Snapshot, SnapshotInfo, SnapshotWriter, Snapshots, Store,
-    Term,
+    GroupId, Index, LogId, Membership, Rebase, Run, Snapshot, SnapshotInfo, Snapshots, Store, Term,
 };
 use quorate_runtime_tokio::conformance::Disk;
 use quorate_storage_redb::{Error, Identity, Inspection, Options, RedbStore};
 
 use crate::common::{
-    IDENTITY, commit_first, contents::Files, on_disk::OnDisk, publish, rebase, voters, write,
+    IDENTITY, commit_first, contents::Files, on_disk::OnDisk, publish, rebase, stage, voters, write,
 };
 
 fn ids(count: u64) -> Vec<(GroupId, Membership)> {
@@ -28,9 +27,7 @@ fn fill(store: &mut RedbStore, group: GroupId) {
     publish(store, group, &snapshot(1, 2));
     store.commit(&[rebase(group, incarnation, 2, Rebase::Compact(snapshot(1, 2)))]).unwrap();
     let info = SnapshotInfo { snapshot: snapshot(1, 9), bytes: 200_000, checksum: 1 };
-    let mut received = store.snapshots().receive(group, &info).unwrap();
-    received.write(&[1; 100_000]).unwrap();
-    received.sync().unwrap();
+    drop(stage(store, group, &info, &[1; 100_000]));
 }
 
 fn names(dir: &Path) -> Vec<String> {

@@ -9,6 +9,7 @@ use quorate_storage_redb::{Error, Inspection, Options, RedbStore};
 use crate::common::{
     IDENTITY,
     contents::{Files, SECTOR},
+    create_store,
     on_disk::OnDisk,
     read_log, voters, write,
 };
@@ -23,14 +24,9 @@ fn options(journal: u32) -> Options {
 
 /// A new store, with its group recovered.
 fn create(disk: &Disk, journal: u32) -> RedbStore {
-    let mut store = unrecovered(disk, journal);
+    let mut store = create_store(options(journal), OnDisk(disk.clone()), GROUP);
     store.recover(GROUP).unwrap();
     store
-}
-
-fn unrecovered(disk: &Disk, journal: u32) -> RedbStore {
-    RedbStore::create_on(options(journal), OnDisk(disk.clone()), IDENTITY, &[(GROUP, voters(&[1, 2, 3]))])
-        .unwrap()
 }
 
 fn open(disk: &Disk, options: Options) -> Result<RedbStore, Error> {
@@ -276,7 +272,7 @@ fn command_payload_is_never_parsed_as_a_journal_record() {
             made.entries.push(Run::commands(Term(1), Index(index), &[payload]).unwrap());
             store.commit(&[made]).unwrap();
         };
-        let mut store = unrecovered(&disk, JOURNAL);
+        let mut store = create_store(options(JOURNAL), OnDisk(disk.clone()), GROUP);
         append(&mut store, 1, [vec![1; len], record(7, 99, more)].concat());
         // This is commit 4, the next recovery 5, and the next entry 6.
         store.close().unwrap();

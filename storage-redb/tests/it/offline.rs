@@ -15,7 +15,8 @@ use quorate_storage_redb::{
 };
 
 use crate::common::{
-    IDENTITY, commit_first, contents::Files, hooked::Hooked, id, on_disk::OnDisk, rebase, voters, write,
+    IDENTITY, commit_first, contents::Files, create_store, hooked::Hooked, id, on_disk::OnDisk, rebase,
+    stage, voters, write,
 };
 
 const GROUP: GroupId = GroupId(0);
@@ -146,10 +147,7 @@ fn transfer_resumes_before_a_damaged_block() {
     let store = node(dir.path());
     let bytes = state(300_000);
     let info = SnapshotInfo { snapshot: at(30), bytes: 300_000, checksum: crc32c::crc32c(&bytes) };
-    let mut writer = store.snapshots().receive(GROUP, &info).unwrap();
-    writer.write(&bytes[..290_000]).unwrap();
-    writer.sync().unwrap();
-    drop(writer);
+    drop(stage(&store, GROUP, &info, &bytes[..290_000]));
     let file = dir.path().join("0-000000000000001e-2.receiving");
     fs::OpenOptions::new().write(true).open(file).unwrap().write_all_at(b"x", 150_000).unwrap();
     let mut writer = store.snapshots().receive(GROUP, &info).unwrap();
@@ -429,8 +427,7 @@ fn stopped_store_refuses_to_reclaim_space() {
         ("sync_data", true) => Err(io::Error::other("a sync that fails")),
         _ => Ok(()),
     });
-    let groups = [(GROUP, everyone())];
-    let mut store = RedbStore::create_on(Options::default(), directory, IDENTITY, &groups).unwrap();
+    let mut store = create_store(Options::default(), directory, GROUP);
     store.snapshots().take(GROUP, &at(8)).unwrap().publish().unwrap_err();
     assert!(matches!(store.reclaim(), Err(Error::Stopped { .. })));
 }

@@ -12,26 +12,20 @@ use std::{
 };
 
 use quorate_core::{
-    GroupId, Index, Load, LoadId, LogId, LogReader, Membership, NodeId, Rebase, Run, Snapshot, SnapshotInfo,
+    GroupId, Index, Load, LoadId, LogReader, Membership, NodeId, Rebase, Run, Snapshot, SnapshotInfo,
     SnapshotWriter, Snapshots, Store, Term,
 };
 use quorate_runtime_tokio::conformance::Disk;
-use quorate_storage_redb::{
-    ArchiveHeader, ArchiveWriter, Error, Identity, Options, RedbSnapshotWriter, RedbStore,
-};
+use quorate_storage_redb::{ArchiveHeader, ArchiveWriter, Error, Identity, Options, RedbStore};
 
 use crate::common::{
-    IDENTITY, commit_first,
+    IDENTITY, at, commit_first, create_store,
     hooked::Hooked,
     on_disk::{OnDisk, power_failure},
-    publish, rebase, voters, write,
+    publish, rebase, stage, write,
 };
 
 const GROUP: GroupId = GroupId(0);
-
-fn at(term: u64, index: u64) -> Snapshot {
-    Snapshot { last: LogId::new(Term(term), Index(index)), membership: voters(&[1, 2, 3]) }
-}
 
 fn announced(term: u64, index: u64, bytes: &[u8]) -> SnapshotInfo {
     SnapshotInfo { snapshot: at(term, index), bytes: bytes.len() as u64, checksum: crc32c::crc32c(bytes) }
@@ -39,19 +33,10 @@ fn announced(term: u64, index: u64, bytes: &[u8]) -> SnapshotInfo {
 
 /// A store with one group and an entry in its log.
 fn store(disk: &Disk, options: Options) -> RedbStore {
-    let groups = [(GROUP, voters(&[1, 2, 3]))];
-    let mut store = RedbStore::create_on(options, OnDisk(disk.clone()), IDENTITY, &groups).unwrap();
+    let mut store = create_store(options, OnDisk(disk.clone()), GROUP);
     let entries = Run::commands(Term(1), Index(1), &[vec![7; 100]]).unwrap();
     commit_first(&mut store, GROUP, None, entries);
     store
-}
-
-/// Begins to receive a snapshot, and syncs these bytes of it.
-fn stage(store: &RedbStore, info: &SnapshotInfo, bytes: &[u8]) -> RedbSnapshotWriter {
-    let mut writer = store.snapshots().receive(GROUP, info).unwrap();
-    writer.write(bytes).unwrap();
-    writer.sync().unwrap();
-    writer
 }
 
 /// Runs it, and fails if it takes more than half a minute.
@@ -157,7 +142,7 @@ fn synced_transfer_resumes_after_a_power_failure() {
     let store = store(&disk, Options::default());
     let bytes = vec![3; 300_000];
     let info = announced(1, 30, &bytes);
-    let writer = stage(&store, &info, &bytes[..200_000]);
+    let writer = stage(&store, GROUP, &info, &bytes[..200_000]);
     let left = power_failure(&disk);
     drop((writer, store));
     let store = RedbStore::open_on(Options::default(), OnDisk(left), IDENTITY).unwrap();
@@ -210,9 +195,7 @@ fn receiving_replaces_an_existing_or_damaged_snapshot() {
     let mut first = store(&disk, Options::default());
     publish(&first, GROUP, &at(1, 1));
     let receive = |store: &RedbStore, index: u64, bytes: &[u8]| {
-        let mut writer = store.snapshots().receive(GROUP, &announced(1, index, bytes)).unwrap();
-        writer.write(bytes).unwrap();
-        writer.publish().unwrap();
+        stage(store, GROUP, &announced(1, index, bytes), bytes).publish().unwrap();
         assert!(store.snapshots().list(GROUP).unwrap().contains(&announced(1, index, bytes)));
     };
     // Of an entry of which one was taken here.
@@ -242,7 +225,7 @@ fn publishing_a_later_snapshot_deletes_a_partial_transfer() {
         let disk = Disk::new();
         let store = store(&disk, Options::default());
         let bytes = vec![3; 200_000];
-        let writer = stage(&store, &announced(1, 20, &bytes), &bytes[..100_000]);
+        let writer = stage(&store, GROUP, &announced(1, 20, &bytes), &bytes[..100_000]);
         let held = Some(writer).filter(|_| under_way);
         assert_eq!(names(&disk), ["0-0000000000000014-1.receiving"]);
         publish(&store, GROUP, &at(1, 25));
@@ -258,7 +241,7 @@ fn starting_a_snapshot_deletes_the_partial_transfer_it_covers() {
     let store = store(&disk, Options::default());
     let bytes = vec![3; 200_000];
     for index in [20, 30] {
-        drop(stage(&store, &announced(1, index, &bytes), &bytes[..100_000]));
+        drop(stage(&store, GROUP, &announced(1, index, &bytes), &bytes[..100_000]));
         let left = format!("0-{index:016x}-1.receiving");
         drop(store.snapshots().take(GROUP, &at(1, index - 1)).unwrap());
         assert_eq!(names(&disk), [left]);
@@ -281,7 +264,7 @@ fn a_transfer_that_fills_the_disk_leaves_nothing() {
     let mut store = RedbStore::open_on(Options::default(), directory, IDENTITY).unwrap();
     let bytes = vec![3; 300_000];
     let info = announced(1, 30, &bytes);
-    let mut writer = stage(&store, &info, &bytes[..200_000]);
+    let mut writer = stage(&store, GROUP, &info, &bytes[..200_000]);
     full.store(true, Ordering::SeqCst);
     let error = writer.write(&bytes[200_000..]).unwrap_err();
     assert!(matches!(error, Error::SnapshotIo { .. }), "{error}");
@@ -304,7 +287,7 @@ fn a_bad_sector_in_a_snapshot_harms_nothing_else() {
     publish(&first, GROUP, &at(1, 2));
     let bytes = vec![3; 200_000];
     let info = announced(1, 30, &bytes);
-    drop(stage(&first, &info, &bytes[..100_000]));
+    drop(stage(&first, GROUP, &info, &bytes[..100_000]));
     first.close().unwrap();
     let directory = Hooked::new(OnDisk(disk), |doing, name| {
         let bad = name == "0-0000000000000001-1.snapshot" || name.ends_with(".receiving");
@@ -326,16 +309,13 @@ fn transient_open_errors_do_not_discard_snapshots() {
     let first = store(&disk, Options::default());
     publish(&first, GROUP, &at(1, 1));
     let info = announced(1, 30, &[3; 200_000]);
-    drop(stage(&first, &info, &[3; 100_000]));
+    drop(stage(&first, GROUP, &info, &[3; 100_000]));
     first.close().unwrap();
     let but = |end: &'static str| {
         let directory = Hooked::new(OnDisk(disk.clone()), move |doing, name| {
+            let fails = doing == "open" && name.ends_with(end);
             // EMFILE
-            if doing == "open" && name.ends_with(end) {
-                Err(io::Error::from_raw_os_error(24))
-            } else {
-                Ok(())
-            }
+            if fails { Err(io::Error::from_raw_os_error(24)) } else { Ok(()) }
         });
         RedbStore::open_on(Options::default(), directory, IDENTITY)
     };
@@ -357,7 +337,7 @@ fn superseded_snapshots_and_transfers_are_deleted() {
     publish(&store, GROUP, &at(1, 1));
     // The leader has gone on to a newer one.
     for index in [30, 31] {
-        drop(stage(&store, &announced(1, index, b"state"), b"state"));
+        drop(stage(&store, GROUP, &announced(1, index, b"state"), b"state"));
     }
     assert_eq!(names(&disk), ["0-0000000000000001-1.snapshot", "0-000000000000001f-1.receiving"]);
     let mut writer = store.snapshots().receive(GROUP, &announced(1, 31, b"state")).unwrap();
@@ -377,9 +357,7 @@ fn uninstalled_snapshot_does_not_replace_the_current_one() {
     let incarnation = first.recover(GROUP).unwrap().incarnation;
     publish(&first, GROUP, &at(1, 1));
     first.commit(&[rebase(GROUP, incarnation, 1, Rebase::Compact(at(1, 1)))]).unwrap();
-    let mut writer = first.snapshots().receive(GROUP, &announced(1, 31, b"state")).unwrap();
-    writer.write(b"state").unwrap();
-    writer.publish().unwrap();
+    stage(&first, GROUP, &announced(1, 31, b"state"), b"state").publish().unwrap();
     first.close().unwrap();
     let mut second = RedbStore::open_on(options(), OnDisk(disk), IDENTITY).unwrap();
     assert_eq!(second.recover(GROUP).unwrap().snapshot, Some(at(1, 1)));
@@ -396,10 +374,8 @@ fn snapshot_writer_syncs_every_mib() {
         }
         Ok(())
     });
-    let groups = [(GroupId(0), voters(&[1]))];
-    let store = RedbStore::create_on(Options::default(), directory, IDENTITY, &groups).unwrap();
-    let at = Snapshot { last: LogId::new(Term(1), Index(9)), membership: voters(&[1]) };
-    let mut writer = store.snapshots().take(GroupId(0), &at).unwrap();
+    let store = create_store(Options::default(), directory, GROUP);
+    let mut writer = store.snapshots().take(GROUP, &at(1, 9)).unwrap();
     writer.write(&vec![7; 9 << 19]).unwrap();
     assert_eq!(syncs.try_iter().count(), 4);
 }
@@ -457,16 +433,15 @@ fn quarantine_spares_a_concurrently_received_replacement() {
             }
             Ok(())
         });
-        let store =
-            RedbStore::create_on(Options::default(), directory, IDENTITY, &[(GROUP, voters(&[1]))]).unwrap();
+        let store = create_store(Options::default(), directory, GROUP);
         let (snapshots, info, last) = (store.snapshots(), announced(1, 3, b"state"), at(1, 3).last);
         let taking = snapshots.take(GROUP, &at(1, 1)).unwrap();
-        stage(&store, &info, b"state").publish().unwrap();
+        stage(&store, GROUP, &info, b"state").publish().unwrap();
         disk.flip("0-0000000000000003-1.snapshot", 30, 1);
         let repair =
             thread::spawn(move || snapshots.quarantine_damaged(GROUP, Some(last)).and(taking.publish()));
         paused.recv_timeout(Duration::from_secs(30)).unwrap();
-        stage(&store, &info, b"state").publish().unwrap();
+        stage(&store, GROUP, &info, b"state").publish().unwrap();
         drop(resume);
         repair.join().unwrap().unwrap();
         store.snapshots().open(GROUP, last).map(|reader| reader.is_some()).map_err(|error| error.to_string())

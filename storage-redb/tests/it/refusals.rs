@@ -12,7 +12,7 @@ use quorate_core::{
 };
 use quorate_storage_redb::{Error, Identity, Inspection, Misfit, Options, RedbStore};
 
-use crate::common::{IDENTITY, commit_first, id, on_disk::OnDisk, publish, voters, write};
+use crate::common::{IDENTITY, at, commit_first, create_store, id, on_disk::OnDisk, publish, voters, write};
 
 const GROUP: GroupId = GroupId(0);
 
@@ -188,16 +188,11 @@ fn rejects_unknown_and_duplicate_groups() {
 
 /// A store with entries 1 to 3 of term 2 and a vote for node 1 in it, in incarnation 1, whose next write is 2.
 fn with_log() -> (RedbStore, Incarnation) {
-    let groups = [(GROUP, voters(&[1, 2, 3]))];
-    let mut store = RedbStore::create_on(Options::default(), OnDisk::new(), IDENTITY, &groups).unwrap();
+    let mut store = create_store(Options::default(), OnDisk::new(), GROUP);
     let entries = Run::commands(Term(2), Index(1), &[b"a", b"b", b"c"]).unwrap();
     let incarnation = commit_first(&mut store, GROUP, Some(NodeId(1)), entries);
-    publish(&store, GROUP, &at(id(2, 2)));
+    publish(&store, GROUP, &at(2, 2));
     (store, incarnation)
-}
-
-fn at(last: LogId) -> Snapshot {
-    Snapshot { last, membership: voters(&[1, 2, 3]) }
 }
 
 #[test]
@@ -215,7 +210,7 @@ fn invalid_writes_are_rejected_and_the_store_continues() {
     };
     let rebase = |kind: fn(Snapshot) -> Rebase, term, index| {
         let mut made = next();
-        made.rebase = Some(Box::new(kind(at(id(term, index)))));
+        made.rebase = Some(Box::new(kind(at(term, index))));
         made
     };
     let vote = |term, vote| {
@@ -256,8 +251,7 @@ fn invalid_writes_are_rejected_and_the_store_continues() {
         assert_eq!(RedbStore::refused(&error), Some(GROUP));
         store.commit(&[write(GROUP, incarnation, 2)]).unwrap();
     }
-    let groups = [(GROUP, voters(&[1]))];
-    let mut store = RedbStore::create_on(Options::default(), OnDisk::new(), IDENTITY, &groups).unwrap();
+    let mut store = create_store(Options::default(), OnDisk::new(), GROUP);
     let error = store.commit(&[write(GROUP, Incarnation(0), 1)]).unwrap_err();
     assert!(matches!(error, Error::BadWrite { why: Misfit::NotRecovered, .. }), "{error}");
 }
