@@ -1,6 +1,6 @@
 //! Repair of damaged snapshots by embedded nodes that use `RedbStore`.
 
-use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, fs, os::unix::fs::FileExt as _, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use itertools::Itertools as _;
@@ -8,7 +8,9 @@ use quorate_core::{
     Entry, Frozen, GroupId, LogId, Membership, NodeId, Sink, Snapshots, Source, StateError, StateMachine,
     Store,
 };
-use quorate_runtime_tokio::{Builder, Host, MemoryNetwork, Node, SnapshotLimits, SnapshotPolicy, StartError};
+use quorate_runtime_tokio::{
+    Builder, Host, MemoryNetwork, Node, SnapshotLimits, SnapshotPolicy, StartError, StopReason,
+};
 use quorate_storage_redb::{ArchiveReader, Identity, RedbSnapshots, RedbStore};
 use tokio::time::timeout;
 
@@ -24,6 +26,8 @@ struct Text {
     applied: LogId,
     /// A snapshot to verify after the store has recovered it, and before the start opens it.
     verifies: Option<(RedbSnapshots, LogId)>,
+    /// A directory whose snapshots are damaged in place when a restore begins.
+    damages: Option<PathBuf>,
 }
 
 impl StateMachine for Text {
@@ -48,6 +52,9 @@ impl StateMachine for Text {
     }
 
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
+        for file in self.damages.iter().flat_map(|dir| files(dir, "snapshot")) {
+            fs::File::options().write(true).open(file)?.write_all_at(b"x", 20_000)?;
+        }
         self.bytes.resize(1 << 20, 0);
         let len = state.read(&mut self.bytes)?;
         self.bytes.truncate(len);
@@ -184,29 +191,28 @@ impl Cluster {
         let last = node.snapshot().await.unwrap();
         let base = last.index.0.saturating_sub(self.keep_entries);
         until("the log is compacted", async || node.status().await.unwrap().raft.base.index.0 >= base).await;
-        self.files(id, "snapshot").pop().unwrap()
-    }
-
-    fn files(&self, id: u64, extension: &str) -> Vec<PathBuf> {
-        let files = fs::read_dir(self.data(id)).unwrap().map(|entry| entry.unwrap().path());
-        let mut files: Vec<_> = files.filter(|file| file.extension() == Some(extension.as_ref())).collect();
-        files.sort();
-        files
+        files(&self.data(id), "snapshot").pop().unwrap()
     }
 
     /// Waits until all snapshots are intact, and checks that the damaged one was kept.
     async fn assert_repaired(&self, id: u64, damaged: Option<Vec<u8>>) {
         let intact = |file| ArchiveReader::open(file).and_then(|mut file| file.verify()).is_ok();
         until("the snapshot is replaced", async || {
-            let files = self.files(id, "snapshot");
+            let files = files(&self.data(id), "snapshot");
             !files.is_empty() && files.into_iter().all(intact)
         })
         .await;
         if let Some(damaged) = damaged {
-            let kept: Vec<_> = self.files(id, "damaged").iter().map(|file| fs::read(file).unwrap()).collect();
+            let kept: Vec<_> =
+                files(&self.data(id), "damaged").iter().map(|file| fs::read(file).unwrap()).collect();
             assert!(kept == [damaged], "only the latest damaged file is kept");
         }
     }
+}
+
+fn files(dir: &std::path::Path, extension: &str) -> Vec<PathBuf> {
+    let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    files.filter(|file| file.extension() == Some(extension.as_ref())).sorted().collect()
 }
 
 fn identity(id: u64) -> Identity {
@@ -292,7 +298,7 @@ async fn start_falls_back_after_a_concurrent_quarantine() {
     let mut cluster = Cluster::new(1, |cluster| cluster.keep_entries = 100).await;
     let last = cluster.nodes[&1].snapshot().await.unwrap();
     cluster.stop([1]).await;
-    Damage::Body.apply(&cluster.files(1, "snapshot")[0]);
+    Damage::Body.apply(&files(&cluster.data(1), "snapshot")[0]);
     let store = cluster.store(1);
     let machine = Text { verifies: Some((store.snapshots(), last)), ..Text::default() };
     cluster.nodes.insert(1, Node::builder(NodeId(1)).store(store).start(machine).await.unwrap());
@@ -442,4 +448,22 @@ async fn snapshot_that_was_damaged_before_its_installation_is_received_again() {
     cluster.start([3]).await;
     cluster.write().await;
     cluster.assert_repaired(3, damaged).await;
+}
+
+#[tokio::test]
+async fn damage_between_arrival_and_restore_stops_the_node_and_the_next_start_repairs_it() {
+    let mut cluster = Cluster::new(3, |_| ()).await;
+    cluster.stop([3]).await;
+    cluster.write().await;
+    cluster.snapshot(1).await;
+    cluster.snapshot(2).await;
+    let machine = Text { damages: Some(cluster.data(3)), ..Text::default() };
+    let node = cluster.builder(3).start(machine).await.unwrap();
+    let why = timeout(LIMIT, node.stopped()).await.unwrap().why;
+    assert!(matches!(why, StopReason::Restore { .. }), "{why:?}");
+    node.shutdown().await;
+    let damaged = fs::read(&files(&cluster.data(3), "snapshot")[0]).unwrap();
+    cluster.start([3]).await;
+    cluster.write().await;
+    cluster.assert_repaired(3, Some(damaged)).await;
 }

@@ -7,11 +7,12 @@ use std::{
 };
 
 use quorate_core::{
-    GroupId, Load, Loaded, LogReader, Membership, NodeId, Recovered, Run, Store, Term, Write,
+    GroupId, Index, Load, Loaded, LogId, LogReader, Membership, NodeId, Recovered, Run, Snapshot, Store,
+    Term, Write,
 };
 use quorate_runtime_tokio::{
     MemorySnapshots, MemoryStore, MemoryStoreError, MemoryStoreReader, Node, ProposeError, ReadError,
-    StopReason, Stopped,
+    StartError, StopReason, Stopped,
 };
 use tokio::sync::oneshot;
 
@@ -124,7 +125,9 @@ pub(crate) struct Faulty {
     opens_in: Duration,
     /// Nothing, if its log can be read.
     reads: Option<FaultyReader>,
-    /// There as long as it is: the lock of one on a disk.
+    /// A snapshot that recovery reports, although the store does not have it.
+    phantom: Option<Snapshot>,
+    /// Held while the store exists, like the lock on a data directory.
     _held: Arc<()>,
 }
 
@@ -142,7 +145,7 @@ pub(crate) enum FaultyReader {
 
 impl Faulty {
     const fn new(store: MemoryStore, held: Arc<()>) -> Self {
-        Self { store, panics: false, opens_in: Duration::ZERO, reads: None, _held: held }
+        Self { store, panics: false, opens_in: Duration::ZERO, reads: None, phantom: None, _held: held }
     }
 
     /// Its log can't be read back.
@@ -175,7 +178,8 @@ impl Store for Faulty {
 
     fn recover(&mut self, group: GroupId) -> Result<Recovered, MemoryStoreError> {
         thread::sleep(self.opens_in);
-        self.store.recover(group)
+        let recovered = self.store.recover(group)?;
+        Ok(Recovered { snapshot: self.phantom.clone().or(recovered.snapshot), ..recovered })
     }
 
     fn commit(&mut self, writes: &[Write]) -> Result<(), MemoryStoreError> {
@@ -249,6 +253,15 @@ async fn store_panic_is_a_storage_failure() {
     let node = Node::builder(NodeId(1)).store(faulty).start(Words::default()).await.unwrap();
     let why = "the store panicked: disk on fire. Keep the data, report this as a bug in the store, and start the node again";
     assert_stopped(&node, &storage(why)).await;
+}
+
+#[tokio::test]
+async fn start_fails_if_the_store_recovers_a_snapshot_that_it_cannot_open() {
+    let last = LogId::new(Term(1), Index(1));
+    let phantom = Some(Snapshot { last, membership: Membership::of_voters([NodeId(1)]) });
+    let faulty = Faulty { phantom, ..Faulty::new(alone(), Arc::default()) };
+    let error = within(Node::builder(NodeId(1)).store(faulty).start(Words::default())).await.unwrap_err();
+    assert!(matches!(error, StartError::NoSnapshot { at } if at == last), "{error}");
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_core::{GroupId, Membership, NodeId};
+use quorate_core::{GroupId, Membership, NodeId, Store as _};
 use quorate_runtime_tokio::{
     GroupError, Host, MemoryNetwork, MemoryStore, Node, ProposeError, StartError, StopReason,
 };
@@ -148,6 +148,16 @@ async fn a_store_that_fails_stops_all_groups() {
     }
     assert!(matches!(open(&host, GroupId(1)).await, Err(StartError::HostClosed)));
     within(host.shutdown()).await;
+}
+
+#[tokio::test]
+async fn refused_write_stops_only_its_group() {
+    let mut store = MemoryStore::default();
+    let (_host, nodes) = lone_host(&store, 2).await;
+    store.remove(GroupId(1)).unwrap();
+    within(nodes[0].propose("refused")).await.unwrap_err();
+    assert!(matches!(within(nodes[0].stopped()).await.why, StopReason::Storage(_)));
+    within(nodes[1].propose("accepted")).await.unwrap();
 }
 
 /// The error must not blame a panic in the store, which never sees this request.
