@@ -11,7 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use super::{Client, ClusterPin, Compare, Error, Get, Lease, Put, Result, SortBy, Txn, Watch, nodes::PAUSE};
+use super::{
+    Client, ClusterPin, Compare, Error, Get, Lease, Put, Result, SortBy, Txn, Watch, nodes::PAUSE,
+    watch::WhenFull,
+};
 
 /// The name and options of a lock or election.
 ///
@@ -187,6 +190,9 @@ fn is_outage(error: &Error) -> bool {
 }
 
 /// Waits for the deletion of a key that existed at revision `seen`.
+///
+/// Fails if no node has room for the watch, and the caller must then poll. Waiting for room could take forever,
+/// because the contenders behind this one may hold all of it.
 pub(super) async fn gone(
     client: &Client,
     cluster: ClusterPin,
@@ -196,7 +202,7 @@ pub(super) async fn gone(
 ) -> Result<()> {
     loop {
         let watch = Watch::key(key.clone()).from_revision(seen + 1).no_puts();
-        let mut watcher = client.watches.watch(watch, cluster).await?;
+        let mut watcher = client.watches.watch_with(watch, cluster, WhenFull::Fail).await?;
         match watcher.next().await {
             Some(Err(Error::Compacted { .. })) | None => {}
             Some(deleted) => return deleted.map(drop),

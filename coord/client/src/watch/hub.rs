@@ -85,6 +85,16 @@ impl Hub {
 
     /// Starts a watch and returns once a node has created it.
     pub(crate) async fn watch(&self, request: WatchCreateRequest, cluster: ClusterPin) -> Result<Watcher> {
+        self.watch_with(request, cluster, WhenFull::Wait).await
+    }
+
+    /// Like [`Hub::watch`], with a choice of what happens if the watch must resume and finds no room.
+    pub(crate) async fn watch_with(
+        &self,
+        request: WatchCreateRequest,
+        cluster: ClusterPin,
+        when_full: WhenFull,
+    ) -> Result<Watcher> {
         let commands = self.commands.get_or_init(|| {
             let (commands, taken) = mpsc::unbounded_channel();
             let task = Task {
@@ -103,7 +113,8 @@ impl Hub {
         let (begun, begins) = oneshot::channel();
         let (to, answers) = mpsc::channel(QUEUE);
         let guard = CancelGuard { key, commands: commands.clone() };
-        let _taken = commands.send(Command::Begin(key, WatchEntry::new(request, cluster, to, begun)));
+        let entry = WatchEntry::new(request, cluster, when_full, to, begun);
+        let _taken = commands.send(Command::Begin(key, entry));
         match timeout(self.nodes.timeout(), begins).await {
             Ok(Ok(begun)) => {
                 Ok(Watcher { revision: begun?, buffered: VecDeque::new(), answers, _guard: guard })
@@ -120,6 +131,15 @@ impl Hub {
             }
         }
     }
+}
+
+/// What a watch does if it must resume, and every node is at its watch limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WhenFull {
+    /// It stays silent until there is room.
+    Wait,
+    /// It ends with [`Error::Unavailable`], so that its caller can poll instead.
+    Fail,
 }
 
 /// The task's state for one watch.
@@ -141,6 +161,7 @@ struct WatchEntry {
     refused: bool,
     /// The last request was rejected because the node was at its watch limit.
     crowded_out: bool,
+    when_full: WhenFull,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -158,6 +179,7 @@ impl WatchEntry {
     fn new(
         request: WatchCreateRequest,
         cluster: ClusterPin,
+        when_full: WhenFull,
         answers: mpsc::Sender<Result<VecDeque<Changes>>>,
         begun: oneshot::Sender<Result<i64>>,
     ) -> Self {
@@ -174,6 +196,7 @@ impl WatchEntry {
             times: 0,
             refused: false,
             crowded_out: false,
+            when_full,
         }
     }
 
@@ -207,6 +230,16 @@ enum StreamEnd {
     /// No watches remain.
     Idle,
     Failed(String),
+}
+
+/// What becomes of a watch for which a node has no room.
+enum NoRoom {
+    /// The stream moves, with all its watches.
+    TryNextNode,
+    /// The watch is requested again later, on the same stream.
+    Paused,
+    /// The watch ends with an error.
+    GiveUp,
 }
 
 impl Task {
@@ -455,29 +488,11 @@ impl Task {
         let error = match (compacted, code) {
             // This node cannot check the user's permissions now. Another node may be able to.
             (0, "Unavailable") => return Err(Status::unavailable(words)),
-            // This node is at its watch limit, so try another. Live watches are not moved for the sake of a
-            // new one.
-            (0, "ResourceExhausted") => {
-                if watching.begun.is_some() {
-                    if self.watches.values().all(|other| other.state != State::Live) {
-                        return Err(Status::unavailable(words));
-                    }
-                    Error::Unavailable(words.to_owned())
-                } else {
-                    watching.crowded_out = true;
-                    self.full += 1;
-                    if self.full <= self.nodes.all().len() {
-                        return Err(Status::unavailable(words));
-                    }
-                    // All nodes are full. Keep the other watches here and retry this one later.
-                    watching.state = State::Paused;
-                    self.waiting.spawn(async move {
-                        sleep(LONGEST_PAUSE).await;
-                        key
-                    });
-                    return Ok(());
-                }
-            }
+            (0, "ResourceExhausted") => match self.find_room(key) {
+                NoRoom::TryNextNode => return Err(Status::unavailable(words)),
+                NoRoom::Paused => return Ok(()),
+                NoRoom::GiveUp => Error::Unavailable(words.to_owned()),
+            },
             // etcd also reports "permission denied" for a token that it no longer knows.
             (0, _) if self.nodes.login.is_some() && !watching.refused => {
                 watching.refused = true;
@@ -493,6 +508,42 @@ impl Task {
             watching.end(error);
         }
         Ok(())
+    }
+
+    /// Handles a watch that this node has rejected because it is at its watch limit.
+    fn find_room(&mut self, key: u32) -> NoRoom {
+        let others = || self.watches.iter().filter(|(other, _)| **other != key).map(|(_, other)| other.state);
+        let has_live = others().any(|state| state == State::Live);
+        let has_asked = others().any(|state| matches!(state, State::Asked(_)));
+        let Some(watching) = self.watches.get_mut(&key) else { return NoRoom::GiveUp };
+
+        // Live watches are not moved for the sake of a new one.
+        if watching.begun.is_some() {
+            return if has_live { NoRoom::GiveUp } else { NoRoom::TryNextNode };
+        }
+
+        watching.crowded_out = true;
+        self.full += 1;
+        if self.full <= self.nodes.all().len() {
+            return NoRoom::TryNextNode;
+        }
+
+        // Every node was full.
+        if watching.when_full == WhenFull::Fail {
+            self.full = 0;
+            return NoRoom::GiveUp;
+        }
+
+        // Room may appear on any node, so only the client's other watches are a reason to stay on this one.
+        if !has_live && !has_asked {
+            return NoRoom::TryNextNode;
+        }
+        watching.state = State::Paused;
+        self.waiting.spawn(async move {
+            sleep(LONGEST_PAUSE).await;
+            key
+        });
+        NoRoom::Paused
     }
 
     /// Returns the key of the watch that a response belongs to.
@@ -548,14 +599,21 @@ mod tests {
     use super::*;
     use crate::Options;
 
+    const FULL: &str = "rpc error: code = ResourceExhausted desc = etcdserver: too many requests";
+
     /// For watches 1 and 2: the state, and whether the watch is new.
     type Two = [(State, bool); 2];
 
     fn task(watches: Two) -> Task {
         let watching = |(state, is_new)| {
             let ((begun, _), (answers, _)) = (oneshot::channel(), mpsc::channel(1));
-            let watching =
-                WatchEntry::new(WatchCreateRequest::default(), ClusterPin::default(), answers, begun);
+            let watching = WatchEntry::new(
+                WatchCreateRequest::default(),
+                ClusterPin::default(),
+                WhenFull::Wait,
+                answers,
+                begun,
+            );
             WatchEntry { state, begun: watching.begun.filter(|_| is_new), ..watching }
         };
         Task {
@@ -572,14 +630,36 @@ mod tests {
     #[tokio::test]
     async fn only_the_rejected_watch_pauses_when_every_node_is_full() {
         let mut task = task([(State::Live, false), (State::Asked(2), false)]);
-        let reason = "rpc error: code = ResourceExhausted desc = etcdserver: too many requests";
-        assert!(task.canceled(2, 0, reason).is_err(), "there is one node, which is tried once more");
-        assert!(task.canceled(2, 0, reason).is_ok());
+        assert!(task.canceled(2, 0, FULL).is_err(), "there is one node, which is tried once more");
+        assert!(task.canceled(2, 0, FULL).is_ok());
         assert_eq!(
             task.watches.values().map(|it| it.state).collect::<Vec<_>>(),
             [State::Live, State::Paused]
         );
         assert_eq!(task.waiting.join_next().await.unwrap().unwrap(), 2);
+    }
+
+    #[tokio::test]
+    async fn a_stream_without_other_watches_keeps_looking_for_a_node_with_room() {
+        let mut task = task([(State::Paused, false), (State::Asked(2), false)]);
+        for _ in 0..5 {
+            assert!(task.canceled(2, 0, FULL).is_err());
+        }
+        assert!(task.watches.contains_key(&2));
+    }
+
+    #[tokio::test]
+    async fn a_watch_whose_caller_can_poll_fails_when_every_node_is_full() {
+        let mut task = task([(State::Live, false), (State::Asked(2), false)]);
+        let (answers, mut received) = mpsc::channel(1);
+        let watching = task.watches.get_mut(&2).unwrap();
+        watching.when_full = WhenFull::Fail;
+        watching.answers = answers;
+
+        assert!(task.canceled(2, 0, FULL).is_err());
+        assert!(task.canceled(2, 0, FULL).is_ok());
+        assert!(!task.watches.contains_key(&2));
+        assert!(matches!(received.recv().await, Some(Err(Error::Unavailable(_)))));
     }
 
     #[tokio::test]

@@ -13,7 +13,7 @@ use futures_core::Stream;
 use tokio::sync::mpsc;
 
 use super::{Event, Result};
-pub(super) use hub::Hub;
+pub(super) use hub::{Hub, WhenFull};
 
 /// All events for the watched keys in one revision.
 #[derive(Clone, PartialEq, Debug)]
