@@ -199,3 +199,5 @@ pub use types::{
     },
     status::{Counts, Leadership, NodeStatus, Progress},
 };
+#[doc(hidden)]
+pub use types::{machine::AnyMachine, reply::AnyReply};

@@ -2,6 +2,7 @@
 
 mod builder;
 mod node;
+mod start;
 
 pub use builder::Builder;
 pub use node::Node;

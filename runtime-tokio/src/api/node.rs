@@ -1,6 +1,6 @@
 //! [`Node`]: the application's handle to a running replica.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, marker::PhantomData, sync::Arc};
 
 use quorate_core::{
     ChangeOp, Frozen, GroupId, Index, LogId, MembershipChange, NodeId, Outcome, Reclaimed, Snapshot,
@@ -22,6 +22,7 @@ use crate::{
             ControlError, FreezeError, GroupError, ProposeError, ReadError, SnapshotError, StopReason,
             Stopped,
         },
+        machine::AnyMachine,
         status::{Leadership, NodeStatus, Progress},
     },
 };
@@ -32,7 +33,8 @@ use crate::{
 /// Any call can be cancelled by dropping its future. Its effect may still take place: a proposal, membership
 /// change, leadership transfer, campaign, snapshot or shutdown. Cancellation leaves nothing else behind.
 pub struct Node<S: StateMachine> {
-    inner: Arc<NodeInner<S>>,
+    inner: Arc<NodeInner>,
+    machine: PhantomData<fn(S) -> S>,
 }
 
 impl<S: StateMachine> Node<S> {
@@ -51,7 +53,7 @@ impl<S: StateMachine> Node<S> {
     /// See [`ProposeError`]. [`ProposeError::Unknown`] means that the command may have been, or may still be,
     /// applied.
     pub async fn propose(&self, command: impl Into<S::Command>) -> Result<S::Reply, ProposeError> {
-        self.shared().propose(&command.into().into(), Retry::UntilTimeout).await
+        Ok(self.shared().propose(&command.into().into(), Retry::UntilTimeout).await?.downcast())
     }
 
     /// Like [`Node::propose`], but makes one attempt and does not wait for a leader. A caller that waits with
@@ -60,7 +62,7 @@ impl<S: StateMachine> Node<S> {
     /// # Errors
     /// As [`Node::propose`].
     pub async fn try_propose(&self, command: impl Into<S::Command>) -> Result<S::Reply, ProposeError> {
-        self.shared().propose(&command.into().into(), Retry::Never).await
+        Ok(self.shared().propose(&command.into().into(), Retry::Never).await?.downcast())
     }
 
     /// Returns a future that completes at the first change of [`Node::leadership`] after this call.
@@ -108,7 +110,7 @@ impl<S: StateMachine> Node<S> {
         F: FnOnce(&S) -> R + Send + 'static,
         R: Send + 'static,
     {
-        self.shared().read(|machine: &S, _: &Snapshot| read(machine), Consistency::Stale, None, false).await
+        self.shared().read(erase(read), Consistency::Stale, None, false).await
     }
 
     /// Returns a committed index that covers every proposal that has succeeded on this node since it started. A
@@ -129,7 +131,7 @@ impl<S: StateMachine> Node<S> {
         R: Send + 'static,
     {
         let floor = self.shared().unapplied_write();
-        self.shared().read(|machine: &S, _: &Snapshot| read(machine), consistency, floor, false).await
+        self.shared().read(erase(read), consistency, floor, false).await
     }
 
     /// Performs a short read that may run inline on the driver task. Like [`Node::read_with`], but for a
@@ -148,7 +150,7 @@ impl<S: StateMachine> Node<S> {
         R: Send + 'static,
     {
         let floor = self.shared().unapplied_write();
-        self.shared().read(|machine: &S, _: &Snapshot| read(machine), consistency, floor, true).await
+        self.shared().read(erase(read), consistency, floor, true).await
     }
 
     /// Returns a point-in-time view of the state for the caller to serialize, with its log position and the
@@ -442,18 +444,26 @@ impl<S: StateMachine> Node<S> {
         self.shared().until_stopped().await
     }
 
-    pub(crate) fn new(shared: Arc<Shared<S>>) -> Self {
-        Self { inner: Arc::new(NodeInner { shared }) }
+    /// Changes the handle's type to [`AnyMachine`], or back to that of its state machine. With any other type, reads
+    /// and proposals panic. Not a stable interface.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn retype<T: StateMachine>(self) -> Node<T> {
+        Node { inner: self.inner, machine: PhantomData }
     }
 
-    fn shared(&self) -> &Arc<Shared<S>> {
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+        Self { inner: Arc::new(NodeInner { shared }), machine: PhantomData }
+    }
+
+    fn shared(&self) -> &Arc<Shared> {
         &self.inner.shared
     }
 }
 
 impl<S: StateMachine> Clone for Node<S> {
     fn clone(&self) -> Self {
-        Self { inner: self.inner.clone() }
+        Self { inner: self.inner.clone(), machine: PhantomData }
     }
 }
 
@@ -469,17 +479,22 @@ impl<S: StateMachine> fmt::Debug for Node<S> {
     }
 }
 
+/// Adapts a read of `S` to the driver, which does not know that type.
+fn erase<S: StateMachine, R>(read: impl FnOnce(&S) -> R) -> impl FnOnce(&AnyMachine, &Snapshot) -> R {
+    |machine, _| read(machine.downcast_ref())
+}
+
 /// Reports an outcome of the wrong kind. The core never produces one.
 fn unexpected(outcome: Option<Outcome>) -> ControlError {
     ControlError::Unknown { why: format!("unexpected outcome from the core: {outcome:?}") }
 }
 
 /// State shared by all clones of a handle. Dropping it stops the node.
-struct NodeInner<S: StateMachine> {
-    shared: Arc<Shared<S>>,
+struct NodeInner {
+    shared: Arc<Shared>,
 }
 
-impl<S: StateMachine> Drop for NodeInner<S> {
+impl Drop for NodeInner {
     fn drop(&mut self) {
         self.shared.inbox.stop(StopReason::Dropped);
     }

@@ -18,7 +18,7 @@ use crate::{
     host::{self, lock},
     telemetry::metrics::Meter,
     transport::{BoxFuture, ForwardError, forward},
-    types::error::Refusal,
+    types::{error::Refusal, machine::AnyMachine},
 };
 
 /// The timeout for sending a report. A lost report does no harm, because the next one repeats its hashes.
@@ -76,7 +76,7 @@ impl DivergenceDetector {
     }
 
     /// Hashes `machine`, which has applied `index`, and compares it with the other replicas.
-    pub(crate) fn hash(self: &Arc<Self>, machine: &impl StateMachine, index: Index) {
+    pub(crate) fn hash(self: &Arc<Self>, machine: &AnyMachine, index: Index) {
         match machine.state_hash() {
             Some(hash) => self.own(index, hash),
             None if machine.is_tidy() => self.missing_hash(index),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::{Action, Apply, Event, Input, Run, StateMachine};
+use quorate_core::{Action, Apply, Event, Input, Run};
 use tracing::debug;
 
 use super::{Driver, apply::Job, events};
@@ -19,7 +19,7 @@ const INLINE_BYTES: usize = 64 << 10;
 /// The budget on a current-thread runtime, where waking a task from the apply thread costs a system call.
 pub(super) const INLINE_OPS_CURRENT_THREAD: usize = 64;
 
-impl<S: StateMachine> Driver<S> {
+impl Driver {
     /// Dispatches the core's pending actions without waiting for any of them.
     pub(super) fn run_actions(&mut self) {
         while let Some(action) = self.raft.poll() {
@@ -96,16 +96,16 @@ impl<S: StateMachine> Driver<S> {
     }
 
     /// Queues a job for the apply worker. With `inline`, the job may run on this task instead.
-    pub(super) fn submit_job(&self, job: Job<S>, inline: bool) {
+    pub(super) fn submit_job(&self, job: Job, inline: bool) {
         // If the worker has ended, the job is dropped and its callers look up the stop reason.
         drop(if inline { self.queues.jobs.send_or_run(job) } else { self.queues.jobs.send(job) });
     }
 
     /// Runs reads whose consistency requirement is met.
-    pub(super) fn run_reads(&mut self, reads: impl ExactSizeIterator<Item = Box<dyn PendingRead<S>>>) {
+    pub(super) fn run_reads(&mut self, reads: impl ExactSizeIterator<Item = PendingRead>) {
         let within_budget = self.take_inline_budget(reads.len());
         for read in reads {
-            let inline = within_budget && read.is_inline();
+            let inline = within_budget && read.inline;
             self.submit_job(Job::Read(read), inline);
         }
     }

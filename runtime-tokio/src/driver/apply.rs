@@ -36,13 +36,15 @@ use crate::{
     telemetry::metrics::{SnapshotKind, SnapshotMeter},
     types::{
         error::{StartError, StopReason, chain, panic_message},
+        machine::AnyMachine,
+        reply::AnyReply,
         status::count,
     },
 };
 
 /// A job for the state machine. Jobs run in order. The core's `max_applying_bytes` and the limit on pending
 /// reads bound the queue.
-pub(crate) enum Job<S: StateMachine> {
+pub(crate) enum Job {
     /// Ask the state machine what it has applied durably. This is the first job.
     Applied(oneshot::Sender<Result<LogId, StateError>>),
     /// Restore the state machine if needed. This is the second job.
@@ -52,7 +54,7 @@ pub(crate) enum Job<S: StateMachine> {
         /// Committed entries.
         entries: Few<Run>,
         /// The proposers, in index order.
-        waiting: Vec<(Index, Responder<S::Reply>)>,
+        waiting: Vec<(Index, Responder)>,
         /// When the driver queued the job.
         submitted: Instant,
     },
@@ -68,7 +70,7 @@ pub(crate) enum Job<S: StateMachine> {
     /// Begin a checkpoint, and freeze the state there for these callers.
     Checkpoint(Vec<FreezeResponder>),
     /// Run a read, after all earlier jobs.
-    Read(Box<dyn PendingRead<S>>),
+    Read(PendingRead),
     /// Run one step of deferred cleanup. The driver queues it, so it runs behind the work that has arrived
     /// since.
     Cleanup,
@@ -90,13 +92,13 @@ pub(crate) struct Started {
 }
 
 /// The proposers that are still unanswered, in index order.
-type Waiting<R> = Peekable<vec::IntoIter<(Index, Responder<R>)>>;
+type Waiting = Peekable<vec::IntoIter<(Index, Responder)>>;
 
 /// Owns the state machine. `at` is its last applied entry and the membership at that entry.
-pub(crate) struct Applier<S: StateMachine> {
-    machine: S,
+pub(crate) struct Applier {
+    machine: AnyMachine,
     at: Snapshot,
-    shared: Arc<Shared<S>>,
+    shared: Arc<Shared>,
     /// Set by the driver to abandon the queued jobs.
     quit: Arc<AtomicBool>,
     /// Completed jobs that have not been reported to the driver.
@@ -113,8 +115,8 @@ pub(crate) struct Applier<S: StateMachine> {
 /// While the queue is not empty, progress is reported after this many jobs.
 const REPORT_EVERY: u32 = 64;
 
-impl<S: StateMachine> Worker<Job<S>> for Applier<S> {
-    fn work(&mut self, jobs: &mut VecDeque<Job<S>>) -> ControlFlow<()> {
+impl Worker<Job> for Applier {
+    fn work(&mut self, jobs: &mut VecDeque<Job>) -> ControlFlow<()> {
         // Calls with a waiting caller catch their own panics. This catches the rest: cleanup, the store's
         // snapshots, and the destructors of reads and their results.
         let done = catch_unwind(AssertUnwindSafe(|| self.run_jobs(jobs)));
@@ -125,10 +127,10 @@ impl<S: StateMachine> Worker<Job<S>> for Applier<S> {
         })
     }
 
-    fn can_run_inline(&self, job: &Job<S>) -> bool {
+    fn can_run_inline(&self, job: &Job) -> bool {
         match job {
             Job::Apply { entries, .. } => self.are_inline(entries),
-            Job::Read(read) => read.is_inline(),
+            Job::Read(read) => read.inline,
             Job::Applied(_) | Job::Start(_) | Job::Restore { .. } | Job::Checkpoint(_) | Job::Cleanup => {
                 false
             }
@@ -136,7 +138,7 @@ impl<S: StateMachine> Worker<Job<S>> for Applier<S> {
     }
 }
 
-impl<S: StateMachine> Applier<S> {
+impl Applier {
     fn are_inline(&self, runs: &Few<Run>) -> bool {
         let detector = self.shared.detector.get();
         let inline = |entry: &Entry| {
@@ -152,9 +154,9 @@ impl<S: StateMachine> Applier<S> {
     }
 
     pub(crate) const fn new(
-        machine: S,
+        machine: AnyMachine,
         at: Snapshot,
-        shared: Arc<Shared<S>>,
+        shared: Arc<Shared>,
         quit: Arc<AtomicBool>,
         alive: Alive,
     ) -> Self {
@@ -171,7 +173,7 @@ impl<S: StateMachine> Applier<S> {
         }
     }
 
-    fn run_jobs(&mut self, jobs: &mut VecDeque<Job<S>>) -> ControlFlow<()> {
+    fn run_jobs(&mut self, jobs: &mut VecDeque<Job>) -> ControlFlow<()> {
         // Pop one at a time. After a panic the remaining jobs are dropped only once the stop reason is set,
         // so their callers see it.
         while let Some(next) = jobs.front() {
@@ -271,7 +273,7 @@ impl<S: StateMachine> Applier<S> {
     fn apply(
         &mut self,
         entries: &Few<Run>,
-        waiting: Vec<(Index, Responder<S::Reply>)>,
+        waiting: Vec<(Index, Responder)>,
         submitted: Instant,
     ) -> ControlFlow<()> {
         let newest = waiting.iter().filter_map(|(_, answer)| answer.arrival).max();
@@ -435,10 +437,10 @@ fn term_at(recovered: &Recovered, index: Index) -> Option<Term> {
 ///
 /// # Errors
 /// If the state machine could not apply an entry. Its proposer is left in `waiting`.
-fn apply<S: StateMachine>(
-    machine: &mut S,
+fn apply(
+    machine: &mut AnyMachine,
     runs: &Few<Run>,
-    waiting: &mut Waiting<S::Reply>,
+    waiting: &mut Waiting,
     quit: &AtomicBool,
     at: &mut Snapshot,
     detector: Option<&Arc<DivergenceDetector>>,
@@ -471,8 +473,8 @@ fn apply<S: StateMachine>(
 }
 
 /// Passes the state hash to the divergence detector if one is due at this index.
-fn compare<S: StateMachine>(
-    machine: &mut S,
+fn compare(
+    machine: &mut AnyMachine,
     applied: &Entry,
     current: &Membership,
     detector: &Arc<DivergenceDetector>,
@@ -488,12 +490,12 @@ fn compare<S: StateMachine>(
 }
 
 /// Applies one entry. Returns a reply only for a command that a proposer waits for.
-fn apply_one<S: StateMachine>(
-    machine: &mut S,
+fn apply_one(
+    machine: &mut AnyMachine,
     entry: &Entry,
     current: &mut Membership,
     has_waiter: bool,
-) -> Option<S::Reply> {
+) -> Option<AnyReply> {
     match entry.kind {
         EntryKind::Noop => {}
         EntryKind::Command if has_waiter => return Some(machine.apply(entry)),
@@ -557,7 +559,7 @@ mod tests {
 
     #[test]
     fn applies_all_entry_kinds_in_order_and_answers_waiters() {
-        let mut log = Log::default();
+        let mut log = AnyMachine::new(Log::default());
         let (waiting, mut answers): (Vec<_>, Vec<_>) = [3, 4, 6]
             .map(|index| {
                 let (answer, outcome) = oneshot::channel();
@@ -574,22 +576,26 @@ mod tests {
             (LogId::new(Term(2), Index(6)), Membership::of_voters([NodeId(1), NodeId(2)]));
         assert_eq!((applied.unwrap(), at), (Some(6), Snapshot { last, membership }));
         assert_eq!(
-            log.0,
+            log.downcast_ref::<Log>().0,
             ["b\"a\" for nobody", "b\"b\" at 3@T1", "b\"c\" at 4@T1", "[n1, n2] at 5@T2", "b\"d\" at 6@T2"]
         );
-        let replies: Vec<_> = answers.into_iter().map(|mut answer| answer.try_recv()).collect();
+        let typed = |(index, reply): (Index, AnyReply)| (index, reply.downcast::<Bytes>());
+        let replies: Vec<_> = answers
+            .into_iter()
+            .map(|mut answer| answer.try_recv().map(|outcome| outcome.map(typed)))
+            .collect();
         assert_eq!(replies, [Ok(Ok((Index(3), Bytes::from("2")))), Ok(Ok((Index(6), Bytes::from("5"))))]);
     }
 
     #[test]
     fn quit_flag_stops_before_the_next_entry() {
-        let mut log = Log::default();
+        let mut log = AnyMachine::new(Log::default());
         let mut at = start();
         let mut nobody = Vec::new().into_iter().peekable();
         assert_eq!(
             apply(&mut log, &runs(), &mut nobody, &AtomicBool::new(true), &mut at, None).unwrap(),
             None
         );
-        assert_eq!((log.0, at), (Vec::new(), start()));
+        assert_eq!((log.downcast_ref::<Log>().0.clone(), at), (Vec::new(), start()));
     }
 }

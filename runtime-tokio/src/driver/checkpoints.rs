@@ -11,7 +11,10 @@ use crate::{
     exec::thread::Alive,
     request::Shared,
     snapshot::{FreezeResponder, SnapshotEvent},
-    types::error::{StopReason, chain},
+    types::{
+        error::{StopReason, chain},
+        machine::AnyMachine,
+    },
 };
 
 /// A checkpoint is due this long after the last one began, in µs, or after this many bytes of entries.
@@ -77,11 +80,11 @@ pub(super) struct Checkpointer {
 
 impl Checkpointer {
     /// Begins a checkpoint at `at`. Its completion is sent to the driver as an event.
-    pub(super) fn begin<S: StateMachine>(
+    pub(super) fn begin(
         &mut self,
-        machine: &mut S,
+        machine: &mut AnyMachine,
         at: LogId,
-        shared: &Arc<Shared<S>>,
+        shared: &Arc<Shared>,
         alive: Alive,
     ) -> Result<(), StateError> {
         let pending = if self.last == Some(at) { None } else { machine.begin_checkpoint(at, Vec::new())? };

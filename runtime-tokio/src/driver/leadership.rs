@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, time::Duration};
 
-use quorate_core::{Input, Instant, NodeId, Rejected, RoleKind, StateMachine, driver::Failover};
+use quorate_core::{Input, Instant, NodeId, Rejected, RoleKind, driver::Failover};
 use tracing::{debug, error, warn};
 
 use super::Driver;
@@ -27,7 +27,7 @@ pub(super) enum Handover {
     Done,
 }
 
-impl<S: StateMachine> Driver<S> {
+impl Driver {
     /// Campaigns without waiting for the election timeout: after a start, or after the leader's process has ended.
     pub(super) fn campaign_early(&mut self) {
         if self.stopping.is_some() {

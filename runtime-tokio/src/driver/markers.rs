@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::{
-    Frozen, Index, Raft, Sink, Snapshot, SnapshotInfo, StateError, StateMachine, driver::SnapshotRules,
-};
+use quorate_core::{Frozen, Index, Raft, Sink, Snapshot, SnapshotInfo, StateError, driver::SnapshotRules};
 use tokio::{sync::Mutex, time::Instant};
 
 use super::checkpoints::CheckpointSchedule;
@@ -58,12 +56,12 @@ impl Markers {
     }
 
     /// Returns a stored snapshot of the whole state at or after `least`, and takes one if necessary.
-    pub(super) fn full_snapshot<S: StateMachine>(
+    pub(super) fn full_snapshot(
         &self,
-        shared: &Arc<Shared<S>>,
+        shared: &Arc<Shared>,
         store: Arc<dyn AnySnapshots>,
         least: Index,
-    ) -> impl Future<Output = Result<Snapshot, String>> + use<S> {
+    ) -> impl Future<Output = Result<Snapshot, String>> + use<> {
         let (runtime, shared, turn) = (&shared.host.runtime, shared.clone(), self.turn.clone());
         // The task outlives an aborted transfer, so that the next one waits for the same snapshot.
         let task = runtime.spawn(async move {

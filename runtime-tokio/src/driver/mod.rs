@@ -48,7 +48,7 @@ use std::{
 };
 
 use quorate_core::{
-    Index, Input, Instant, NodeId, ReadKind, Reason, Rejected, StateMachine, Token,
+    Index, Input, Instant, NodeId, ReadKind, Reason, Rejected, Token,
     driver::{DiskHealth, Failover, FirstVote, Screen},
 };
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -102,12 +102,12 @@ const LATE: Duration = Duration::from_millis(20);
 const GRACE: Duration = Duration::from_millis(5);
 
 /// Runs one group on one node.
-pub(crate) struct Driver<S: StateMachine> {
+pub(crate) struct Driver {
     /// Dropped first, so that a caller whose reply channel closes finds the stop reason.
-    guard: ShutdownGuard<S>,
+    guard: ShutdownGuard,
     raft: RecordedRaft,
-    shared: Arc<Shared<S>>,
-    queues: Queues<S>,
+    shared: Arc<Shared>,
+    queues: Queues,
     snapshots: SnapshotManager,
     /// A snapshot that the store has installed, until the core asks to restore it.
     installed: Option<Box<dyn AnyReader>>,
@@ -115,8 +115,8 @@ pub(crate) struct Driver<S: StateMachine> {
     batch_bytes: usize,
     /// How long a shutdown waits for pending requests.
     drain_timeout: Duration,
-    proposals: Waiters<Responder<S::Reply>>,
-    reads: Reads<S>,
+    proposals: Waiters<Responder>,
+    reads: Reads,
     admin: AdminRequests,
     /// The last token given to a read or an admin request.
     last_token: Token,
@@ -141,11 +141,11 @@ pub(crate) struct Driver<S: StateMachine> {
 }
 
 /// What a [`Driver`] is built from.
-pub(crate) struct Parts<S: StateMachine> {
-    pub(crate) guard: ShutdownGuard<S>,
+pub(crate) struct Parts {
+    pub(crate) guard: ShutdownGuard,
     pub(crate) raft: RecordedRaft,
-    pub(crate) shared: Arc<Shared<S>>,
-    pub(crate) queues: Queues<S>,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) queues: Queues,
     pub(crate) snapshots: SnapshotManager,
     pub(crate) screen: Screen,
     pub(crate) applied: Index,
@@ -156,17 +156,17 @@ pub(crate) struct Parts<S: StateMachine> {
 }
 
 /// The queues of the workers that carry out the core's actions.
-pub(crate) struct Queues<S: StateMachine> {
+pub(crate) struct Queues {
     pub(crate) store: host::StoreQueues,
     /// The apply worker ends when this is dropped.
-    pub(crate) jobs: serial::Sender<Job<S>>,
+    pub(crate) jobs: serial::Sender<Job>,
     /// Tells the apply worker to abandon its queued jobs.
     pub(crate) quit: Arc<AtomicBool>,
 }
 
-impl<S: StateMachine> Driver<S> {
+impl Driver {
     /// Must be called within the runtime that will run the driver.
-    pub(crate) fn new(parts: Parts<S>) -> Self {
+    pub(crate) fn new(parts: Parts) -> Self {
         let config = parts.raft.config();
         let heartbeat_grid = config.heartbeat_interval.as_micros() / u128::from(GRID_POINTS);
         let heartbeat_grid = u64::try_from(heartbeat_grid).unwrap_or(1).max(1);
@@ -256,7 +256,7 @@ impl<S: StateMachine> Driver<S> {
     }
 
     /// Drops the workers' queues, which ends the workers.
-    fn into_guard(self) -> ShutdownGuard<S> {
+    fn into_guard(self) -> ShutdownGuard {
         self.guard
     }
 
@@ -295,7 +295,7 @@ impl<S: StateMachine> Driver<S> {
     }
 
     /// Drains the inbox and handles its contents.
-    fn process(&mut self, work: &mut Work<S>) {
+    fn process(&mut self, work: &mut Work) {
         self.shared.inbox.take(work);
         self.inline_budget = self.inline_limit;
         if !work.changes_nothing() {
@@ -401,7 +401,7 @@ impl<S: StateMachine> Driver<S> {
 }
 
 /// Waits until the inbox has work or the timer fires.
-async fn wait<S: StateMachine>(inbox: &Inbox<S>, hold: Hold, timer: &mut Timer) {
+async fn wait(inbox: &Inbox, hold: Hold, timer: &mut Timer) {
     poll_fn(|context| match inbox.poll(context, hold) {
         Poll::Ready(()) => Poll::Ready(()),
         Poll::Pending => timer.poll(context),

@@ -1,12 +1,12 @@
 //! Passes messages and changes of reachability to the core.
 
-use quorate_core::{Body, Index, Input, Message, NodeId, PeerStatus, Rejected, StateMachine, Term};
+use quorate_core::{Body, Index, Input, Message, NodeId, PeerStatus, Rejected, Term};
 use tracing::{debug, warn};
 
 use super::{Driver, leadership::Handover};
 use crate::{host, request::inbox::Reachability, types::status::count};
 
-impl<S: StateMachine> Driver<S> {
+impl Driver {
     /// On a leader, returns the peers that have responded within an election timeout.
     pub(super) fn live_peers(&self) -> Vec<NodeId> {
         let timeout = u64::try_from(self.raft.config().election_timeout.as_micros()).unwrap_or(u64::MAX);

@@ -6,24 +6,24 @@ use quorate_core::{ReadKind, Token};
 
 use crate::request::pending::PendingRead;
 
-pub(super) type ReadBatch<S> = Vec<Box<dyn PendingRead<S>>>;
+pub(super) type ReadBatch = Vec<PendingRead>;
 
 /// Pending reads by token.
-pub(super) struct Reads<S> {
+pub(super) struct Reads {
     /// The latest read index request until it resolves, even if all of its callers have gone.
     outstanding: Option<Token>,
     /// Linearizable and lease reads.
-    waiting: BTreeMap<Token, ReadBatch<S>>,
+    waiting: BTreeMap<Token, ReadBatch>,
     /// Reads that wait for a given index, which may never be reached.
-    at_least: BTreeMap<Token, ReadBatch<S>>,
+    at_least: BTreeMap<Token, ReadBatch>,
 }
 
-impl<S> Reads<S> {
+impl Reads {
     pub(super) const fn new() -> Self {
         Self { outstanding: None, waiting: BTreeMap::new(), at_least: BTreeMap::new() }
     }
 
-    pub(super) fn insert(&mut self, token: Token, kind: ReadKind, reads: ReadBatch<S>) {
+    pub(super) fn insert(&mut self, token: Token, kind: ReadKind, reads: ReadBatch) {
         if kind == ReadKind::Linearizable {
             self.outstanding = Some(token);
         }
@@ -31,12 +31,12 @@ impl<S> Reads<S> {
         map.insert(token, reads);
     }
 
-    pub(super) fn remove(&mut self, token: Token) -> Option<ReadBatch<S>> {
+    pub(super) fn remove(&mut self, token: Token) -> Option<ReadBatch> {
         self.outstanding.take_if(|outstanding| *outstanding == token);
         self.waiting.remove(&token).or_else(|| self.at_least.remove(&token))
     }
 
-    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Box<dyn PendingRead<S>>> {
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = PendingRead> {
         mem::take(&mut self.waiting)
             .into_values()
             .chain(mem::take(&mut self.at_least).into_values())

@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::Ordering::Relaxed, vec::Drain};
 
-use quorate_core::{Batch, Input, Outcome, Proposal, ReadKind, RoleKind, StateMachine, Token, Tokens};
+use quorate_core::{Batch, Input, Outcome, Proposal, ReadKind, RoleKind, Token, Tokens};
 use tracing::info;
 
 use super::{
@@ -19,9 +19,9 @@ use crate::{
     },
 };
 
-impl<S: StateMachine> Driver<S> {
+impl Driver {
     /// Proposes the drained commands in batches. Each batch has consecutive tokens, one block and one write.
-    pub(super) fn propose(&mut self, mut proposals: Drain<'_, PendingProposal<S::Reply>>) {
+    pub(super) fn propose(&mut self, mut proposals: Drain<'_, PendingProposal>) {
         if !proposals.as_slice().is_empty() {
             self.batching.proposed(proposals.as_slice().len());
         }
@@ -55,7 +55,7 @@ impl<S: StateMachine> Driver<S> {
     }
 
     /// Submits all drained reads of one kind under a single token.
-    pub(super) fn read(&mut self, kind: ReadKind, reads: &mut ReadBatch<S>) {
+    pub(super) fn read(&mut self, kind: ReadKind, reads: &mut ReadBatch) {
         // Skip reads whose callers have gone.
         reads.retain(|read| !read.is_closed());
         if reads.is_empty() {

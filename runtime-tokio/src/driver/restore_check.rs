@@ -9,14 +9,14 @@ use quorate_core::{RestoreUnsupported, Source, StateError, StateMachine};
 use tracing::warn;
 
 use super::apply::panicked;
-use crate::types::error::chain;
+use crate::types::{error::chain, machine::AnyMachine};
 
 /// Returns why `machine` cannot restore snapshots, if its `restore` is the default or fails without reading.
 /// One that reads the snapshot and then rejects it may merely be refusing an empty state.
 ///
 /// # Errors
 /// If the restore failed and changed the state.
-pub(super) fn run<S: StateMachine>(machine: &mut S) -> Result<Option<String>, StateError> {
+pub(super) fn run(machine: &mut AnyMachine) -> Result<Option<String>, StateError> {
     let Some(snapshot) = serialize(machine) else { return Ok(None) };
     let mut source = Probe { rest: &snapshot, was_read: false };
     let restored = catch_unwind(AssertUnwindSafe(|| machine.restore(&mut source)));
@@ -49,7 +49,7 @@ impl Source for Probe<'_> {
 }
 
 /// Returns a snapshot of `machine`. Failures are ignored here, because taking a real snapshot reports them.
-fn serialize<S: StateMachine>(machine: &S) -> Option<Vec<u8>> {
+fn serialize(machine: &AnyMachine) -> Option<Vec<u8>> {
     let write = || {
         let mut bytes = Vec::new();
         machine.freeze()?.write(&mut bytes).ok()?;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::{RoleKind, StateMachine};
+use quorate_core::RoleKind;
 use tracing::{error, info};
 
 use crate::{
@@ -16,8 +16,8 @@ use crate::{
 
 /// Publishes the stop reason and releases the group's slot at the host, however the driver ends. That
 /// includes the runtime dropping the driver before it has run.
-pub(crate) struct ShutdownGuard<S: StateMachine> {
-    shared: Arc<Shared<S>>,
+pub(crate) struct ShutdownGuard {
+    shared: Arc<Shared>,
     pub(super) why: StopReason,
     /// Whether startup completed.
     opened: bool,
@@ -27,8 +27,8 @@ pub(crate) struct ShutdownGuard<S: StateMachine> {
     own: Option<Host>,
 }
 
-impl<S: StateMachine> ShutdownGuard<S> {
-    pub(crate) const fn new(shared: Arc<Shared<S>>, slot: GroupSlot, own: Option<Host>) -> Self {
+impl ShutdownGuard {
+    pub(crate) const fn new(shared: Arc<Shared>, slot: GroupSlot, own: Option<Host>) -> Self {
         Self { shared, why: StopReason::Died, opened: false, slot: Some(slot), own }
     }
 
@@ -98,7 +98,7 @@ impl<S: StateMachine> ShutdownGuard<S> {
     }
 }
 
-impl<S: StateMachine> Drop for ShutdownGuard<S> {
+impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         self.announce();
         self.leave();

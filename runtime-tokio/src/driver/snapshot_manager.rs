@@ -10,7 +10,7 @@ use std::{
 
 use quorate_core::{
     Body, Event, Frozen, Index, Input, Instant, Mode, NodeId, Raft, Rebase, Recovered, SendId, SendSnapshot,
-    Snapshot, StateMachine, Write, WriteSeq,
+    Snapshot, Write, WriteSeq,
     driver::{SnapshotRules, SnapshotSchedule},
 };
 use tokio::{task::AbortHandle, time::sleep};
@@ -120,9 +120,9 @@ impl Drop for Sending {
 }
 
 impl SnapshotManager {
-    pub(crate) fn new<S: StateMachine>(
+    pub(crate) fn new(
         policy: &SnapshotPolicy,
-        shared: &Arc<Shared<S>>,
+        shared: &Arc<Shared>,
         queues: &host::StoreQueues,
         alive: Alive,
         recovered: &Recovered,
@@ -269,13 +269,7 @@ impl SnapshotManager {
     }
 
     /// Starts a scrub or a snapshot if one is due or was requested.
-    pub(super) fn poll<S: StateMachine>(
-        &mut self,
-        shared: &Arc<Shared<S>>,
-        raft: &Raft,
-        now: Instant,
-        applied: Index,
-    ) {
+    pub(super) fn poll(&mut self, shared: &Arc<Shared>, raft: &Raft, now: Instant, applied: Index) {
         if self.log.snapshot() > Index(0) {
             self.repairs.poll_scrub(now, shared, &self.store);
         }
@@ -316,7 +310,7 @@ impl SnapshotManager {
         markers.map_or(self.policy, |markers| markers.during_transfer(self.policy))
     }
 
-    fn take_snapshot<S: StateMachine>(&mut self, shared: &Arc<Shared<S>>, cause: Cause) {
+    fn take_snapshot(&mut self, shared: &Arc<Shared>, cause: Cause) {
         let cancel = Cancel::default();
         let answers = std::mem::take(&mut self.requested);
         self.taking = Some(Taking { cancel: cancel.clone(), requested: answers });
@@ -330,9 +324,9 @@ impl SnapshotManager {
     }
 
     /// Records the result of taking a snapshot, and returns the callers that wait for it.
-    pub(super) fn taken<S: StateMachine>(
+    pub(super) fn taken(
         &mut self,
-        shared: &Shared<S>,
+        shared: &Shared,
         now: Instant,
         taken: &Result<Taken, SnapshotError>,
     ) -> Vec<SnapshotResponder> {
@@ -467,12 +461,7 @@ impl SnapshotManager {
     }
 
     /// Spawns a task that sends a snapshot to a peer. Returns `false` if there is no transport.
-    pub(super) fn send<S: StateMachine>(
-        &mut self,
-        shared: &Arc<Shared<S>>,
-        raft: &Raft,
-        send: SendSnapshot,
-    ) -> bool {
+    pub(super) fn send(&mut self, shared: &Arc<Shared>, raft: &Raft, send: SendSnapshot) -> bool {
         let at = match &send.message.body {
             Body::InstallSnapshot { snapshot } => snapshot.last.index,
             _ => Index(0),
@@ -538,8 +527,8 @@ struct Newest {
 }
 
 /// Waits for the host's permit, freezes the state and writes it on a low-priority thread.
-async fn freeze_and_write<S: StateMachine>(
-    shared: &Arc<Shared<S>>,
+async fn freeze_and_write(
+    shared: &Arc<Shared>,
     cause: Cause,
     scheduler: Arc<SnapshotScheduler>,
     store: Arc<dyn AnySnapshots>,

@@ -1,6 +1,6 @@
 //! Submits admin requests, status requests and shutdown to the driver. None of them is forwarded.
 
-use quorate_core::{ChangeError, StateMachine};
+use quorate_core::ChangeError;
 use tokio::{sync::oneshot, time::timeout_at};
 
 use super::{
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::types::error::{ControlError, Refusal, StopReason, Stopped};
 
-impl<S: StateMachine> Shared<S> {
+impl Shared {
     /// Runs a leadership transfer, a membership change or a campaign on this node.
     pub(crate) async fn admin(&self, op: AdminOp) -> AdminResult {
         let result = self.admin_attempts(op).await;

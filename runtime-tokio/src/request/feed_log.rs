@@ -2,7 +2,7 @@
 
 use std::sync::Weak;
 
-use quorate_core::{Index, Load, LoadId, Loaded, StateMachine};
+use quorate_core::{Index, Load, LoadId, Loaded};
 use tokio::sync::oneshot;
 
 use super::Shared;
@@ -15,10 +15,10 @@ use crate::{
 
 /// Loads entries through the host's log reader. It holds a weak reference, so a feed does not keep the node
 /// alive.
-pub(crate) struct NodeLog<S: StateMachine>(Weak<Shared<S>>);
+pub(crate) struct NodeLog(Weak<Shared>);
 
-impl<S: StateMachine> NodeLog<S> {
-    pub(crate) const fn new(node: Weak<Shared<S>>) -> Self {
+impl NodeLog {
+    pub(crate) const fn new(node: Weak<Shared>) -> Self {
         Self(node)
     }
 
@@ -34,7 +34,7 @@ impl<S: StateMachine> NodeLog<S> {
     }
 }
 
-impl<S: StateMachine> LoadLog for NodeLog<S> {
+impl LoadLog for NodeLog {
     fn load(&self, first: Index, last: Index, max_bytes: usize) -> BoxFuture<Result<FromLog, Stopped>> {
         // Only the core needs a load id. Here the channel identifies the request.
         let submitted = self.submit(Load { id: LoadId::default(), first, last, max_bytes });

@@ -3,7 +3,7 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use bytes::Bytes;
-use quorate_core::{Body, Input, Message, NodeId, StateMachine};
+use quorate_core::{Body, Input, Message, NodeId};
 use tokio::{sync::oneshot, time::Instant};
 use tracing::{Instrument as _, debug, warn};
 
@@ -23,7 +23,7 @@ use crate::{
     },
 };
 
-impl<S: StateMachine> GroupHandle for Shared<S> {
+impl GroupHandle for Shared {
     fn receive(&self, from: NodeId, message: Message) {
         if matches!(message.body, Body::InstallSnapshot { .. }) {
             // The core may see InstallSnapshot only after the bytes are staged, so a valid one arrives on the
@@ -71,7 +71,7 @@ impl<S: StateMachine> GroupHandle for Shared<S> {
                     let span = request.span.clone();
                     match self.propose_locally(&request, command, None, deadline).instrument(span).await {
                         Ok((index, reply)) => {
-                            return Ok(forward::encode_applied(index, &reply.into(), format));
+                            return Ok(forward::encode_applied(index, &Bytes::from(reply), format));
                         }
                         Err(refusal) => refusal,
                     }

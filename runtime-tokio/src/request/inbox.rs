@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{Body, ENTRY_HEADER, Index, Input, Message, NodeId, Run, StateMachine, Status};
+use quorate_core::{Body, ENTRY_HEADER, Index, Input, Message, NodeId, Run, Status};
 use tokio::sync::oneshot;
 
 use super::{
@@ -55,12 +55,12 @@ const MAX_MESSAGES: usize = 16_384;
 const MESSAGE_OVERHEAD: usize = 128;
 
 /// A queued command and the channel for its reply.
-pub(crate) struct PendingProposal<R> {
+pub(crate) struct PendingProposal {
     pub(crate) command: Bytes,
-    pub(crate) answer: Responder<R>,
+    pub(crate) answer: Responder,
 }
 
-impl<R> AsRef<[u8]> for PendingProposal<R> {
+impl AsRef<[u8]> for PendingProposal {
     fn as_ref(&self) -> &[u8] {
         &self.command
     }
@@ -109,7 +109,7 @@ impl Reachability {
 }
 
 /// The contents of the inbox.
-pub(crate) struct Work<S: StateMachine> {
+pub(crate) struct Work {
     /// Results from the store's workers. The core bounds how many it requests.
     pub(crate) inputs: Vec<Input>,
     /// The state machine's latest applied index.
@@ -117,12 +117,12 @@ pub(crate) struct Work<S: StateMachine> {
     /// The state machine has deferred cleanup to do.
     pub(crate) cleanup_requested: bool,
     pub(crate) messages: Vec<(NodeId, Message)>,
-    pub(crate) proposals: Vec<PendingProposal<S::Reply>>,
-    pub(crate) reads: Vec<Box<dyn PendingRead<S>>>,
-    pub(crate) lease_reads: Vec<Box<dyn PendingRead<S>>>,
+    pub(crate) proposals: Vec<PendingProposal>,
+    pub(crate) reads: Vec<PendingRead>,
+    pub(crate) lease_reads: Vec<PendingRead>,
     /// Reads by the index that must be applied first.
-    pub(crate) reads_at: BTreeMap<Index, Vec<Box<dyn PendingRead<S>>>>,
-    pub(crate) stale_reads: Vec<Box<dyn PendingRead<S>>>,
+    pub(crate) reads_at: BTreeMap<Index, Vec<PendingRead>>,
+    pub(crate) stale_reads: Vec<PendingRead>,
     /// A caller has abandoned a read.
     pub(crate) read_cancelled: bool,
     pub(crate) status_requests: Vec<oneshot::Sender<DriverStatus>>,
@@ -143,16 +143,16 @@ pub(crate) struct Work<S: StateMachine> {
 
 /// The driver's inbox. Adding work wakes the driver, which drains everything by swapping buffers, so the lock
 /// is held only briefly.
-pub(crate) struct Inbox<S: StateMachine> {
+pub(crate) struct Inbox {
     limits: Limits,
     /// Each pending proposal holds a clone, so the reference count is the number in flight. It is cloned only
     /// under the lock, so two proposals cannot both take the last slot.
     in_flight: Arc<()>,
-    state: Mutex<State<S>>,
+    state: Mutex<State>,
 }
 
-struct State<S: StateMachine> {
-    work: Work<S>,
+struct State {
+    work: Work,
     hold: Hold,
     waker: Option<Waker>,
     /// Set once new requests are rejected.
@@ -161,7 +161,7 @@ struct State<S: StateMachine> {
     finished: bool,
 }
 
-impl<S: StateMachine> Inbox<S> {
+impl Inbox {
     pub(crate) fn new(limits: Limits) -> Self {
         let state =
             State { work: Work::new(), hold: Hold::default(), waker: None, closed: None, finished: false };
@@ -173,7 +173,7 @@ impl<S: StateMachine> Inbox<S> {
     }
 
     /// Queues a command, unless a bound is reached or the node is stopping.
-    pub(crate) fn propose(&self, command: Bytes, mut answer: Responder<S::Reply>) -> Result<(), Refusal> {
+    pub(crate) fn propose(&self, command: Bytes, mut answer: Responder) -> Result<(), Refusal> {
         let mut state = self.open()?;
         let Limits { pending, proposal_bytes, .. } = self.limits;
         let size = self.limits.size_of(&command)?;
@@ -198,7 +198,7 @@ impl<S: StateMachine> Inbox<S> {
     }
 
     /// Queues a read, or refuses it if the node is stopping.
-    pub(crate) fn read(&self, read: Box<dyn PendingRead<S>>, consistency: Consistency) {
+    pub(crate) fn read(&self, read: PendingRead, consistency: Consistency) {
         let mut state = match self.open() {
             Ok(state) => state,
             Err(refusal) => return read.refuse(refusal),
@@ -414,7 +414,7 @@ impl<S: StateMachine> Inbox<S> {
 
     /// Moves the queued work into `work`, which must be empty. Held requests stay, except on shutdown, when
     /// no more can arrive to join them.
-    pub(crate) fn take(&self, work: &mut Work<S>) {
+    pub(crate) fn take(&self, work: &mut Work) {
         let mut state = self.lock();
         if state.work.stop == Some(StopReason::Shutdown) {
             state.hold = Hold::default();
@@ -445,7 +445,7 @@ impl<S: StateMachine> Inbox<S> {
         Arc::strong_count(&self.in_flight) - 1
     }
 
-    fn open(&self) -> Result<MutexGuard<'_, State<S>>, Refusal> {
+    fn open(&self) -> Result<MutexGuard<'_, State>, Refusal> {
         let state = self.lock();
         match &state.closed {
             Some(stopped) => Err(Refusal::Stopped(stopped.clone())),
@@ -453,13 +453,13 @@ impl<S: StateMachine> Inbox<S> {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State<S>> {
+    fn lock(&self) -> MutexGuard<'_, State> {
         // A panic under the lock cannot leave the state inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<S: StateMachine> Work<S> {
+impl Work {
     pub(crate) const fn new() -> Self {
         Self {
             inputs: Vec::new(),
@@ -517,7 +517,7 @@ impl<S: StateMachine> Work<S> {
 }
 
 /// Releases the lock and wakes the driver.
-fn wake<S: StateMachine>(mut state: MutexGuard<'_, State<S>>) {
+fn wake(mut state: MutexGuard<'_, State>) {
     let waker = state.waker.take();
     drop(state);
     if let Some(waker) = waker {
@@ -540,10 +540,10 @@ mod races;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{request::hold::HoldProposals, telemetry::trace::Stages, types::testing::Nothing};
+    use crate::{request::hold::HoldProposals, telemetry::trace::Stages};
     use quorate_core::{LogId, Term};
 
-    fn inbox() -> Inbox<Nothing> {
+    fn inbox() -> Inbox {
         Inbox::new(Limits { pending: 3, proposal_bytes: 100, message_bytes: 1000 })
     }
 
@@ -553,7 +553,7 @@ mod tests {
         Message { term: Term(1), body: Body::Append { prev: LogId::ZERO, commit: Index(0), entries } }
     }
 
-    fn propose(inbox: &Inbox<Nothing>, bytes: usize) -> Result<(), Refusal> {
+    fn propose(inbox: &Inbox, bytes: usize) -> Result<(), Refusal> {
         inbox.propose(
             Bytes::from(vec![0; bytes - ENTRY_HEADER]),
             Responder::new(oneshot::channel().0, Stages::none()),
@@ -573,7 +573,7 @@ mod tests {
         assert_eq!(taken, 2, "each weighs 300 and some");
         inbox.take(&mut work);
         work.messages.clear();
-        let small = Inbox::<Nothing>::new(Limits { message_bytes: usize::MAX, ..inbox.limits });
+        let small = Inbox::new(Limits { message_bytes: usize::MAX, ..inbox.limits });
         let taken = (0..2 * MAX_MESSAGES).filter(|_| small.receive(from, append(5))).count();
         assert_eq!(taken, MAX_MESSAGES);
     }
@@ -593,7 +593,7 @@ mod tests {
         assert_eq!(inbox.depth().proposals, 3);
         // A slot is free as soon as its proposal is answered or dropped, without another drain.
         let [first, second] = <[_; 2]>::try_from(work.proposals).ok().unwrap();
-        first.answer.send(Ok((Index(1), Bytes::new())));
+        first.answer.send(Ok((Index(1), Bytes::new().into())));
         assert_eq!((inbox.depth().proposals, propose(&inbox, 30)), (2, Ok(())));
         drop(second);
         assert_eq!((inbox.depth().proposals, propose(&inbox, 30)), (2, Ok(())));
@@ -622,7 +622,7 @@ mod tests {
 
     #[test]
     fn a_full_batch_wakes_the_driver() {
-        let inbox = Inbox::<Nothing>::new(Limits { proposal_bytes: 1 << 20, ..inbox().limits });
+        let inbox = Inbox::new(Limits { proposal_bytes: 1 << 20, ..inbox().limits });
         let hold = Hold { proposals: HoldProposals::UntilFull, reads: false };
         assert!(inbox.poll(&Context::from_waker(Waker::noop()), hold).is_pending());
         let wakes = |size| propose(&inbox, size).is_ok() && inbox.lock().waker.is_none();
@@ -640,7 +640,11 @@ mod tests {
         assert!(inbox.receive(NodeId(2), append(10)), "the node goes on until it is done");
         inbox.close(&stopped);
         assert!(!inbox.receive(NodeId(2), append(10)));
-        assert_eq!(outcome.try_recv(), Ok(Err(Refusal::Stopped(stopped))), "it was never taken up");
+        assert_eq!(
+            outcome.try_recv().map(Result::err),
+            Ok(Some(Refusal::Stopped(stopped))),
+            "it was never taken up"
+        );
         let mut work = Work::new();
         inbox.take(&mut work);
         assert!(work.changes_nothing());

@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::{NodeId, StateMachine};
+use quorate_core::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
@@ -29,7 +29,7 @@ pub(super) fn decode_claim(request: &[u8]) -> Option<u8> {
     request.strip_prefix(&Kind::Claim.head())?.first().copied()
 }
 
-impl<S: StateMachine> Shared<S> {
+impl Shared {
     /// Sets this node's preference, and claims leadership until the node stops.
     pub(crate) fn prefer(self: &Arc<Self>, preference: u8, election_timeout: Duration) {
         self.preference.get_or_init(|| preference);

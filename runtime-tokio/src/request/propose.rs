@@ -2,10 +2,10 @@
 //!
 //! A proposal is retried only if it is certain that it was not appended.
 
-use std::time::Duration;
+use std::{pin::Pin, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::{NodeId, StateMachine};
+use quorate_core::NodeId;
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout_at},
@@ -28,6 +28,7 @@ use crate::{
     },
     types::{
         error::{ProposeError, ReadError, Refusal},
+        reply::AnyReply,
         status::count,
     },
 };
@@ -39,9 +40,9 @@ pub(crate) enum Retry {
     Never,
 }
 
-impl<S: StateMachine> Shared<S> {
+impl Shared {
     /// Implements [`Node::propose`](crate::Node::propose).
-    pub(crate) async fn propose(&self, command: &Bytes, retry: Retry) -> Result<S::Reply, ProposeError> {
+    pub(crate) async fn propose(&self, command: &Bytes, retry: Retry) -> Result<AnyReply, ProposeError> {
         let begun = Instant::now();
         let request = Request::propose(self.id(), self.group, command.len());
         let result = self.route(&request, command, retry).instrument(request.span.clone()).await;
@@ -64,7 +65,7 @@ impl<S: StateMachine> Shared<S> {
         request: &Request,
         command: &Bytes,
         retry: Retry,
-    ) -> Result<S::Reply, ProposeError> {
+    ) -> Result<AnyReply, ProposeError> {
         // A command that can never fit is rejected here, whichever node leads.
         self.inbox.limits().size_of(command).map_err(|refusal| self.propose_error(refusal))?;
         let leader = self.leadership.get().leader;
@@ -85,13 +86,12 @@ impl<S: StateMachine> Shared<S> {
                 permit = Some(self.reserve(command.len())?);
             }
             let result = match remote {
-                // Boxed to keep the future of a proposal small.
-                Some(leader) => {
-                    match Box::pin(self.forward(request, leader, command, attempts.deadline)).await {
-                        Ok(reply) => return read_reply(reply),
-                        Err(refusal) => Err(refusal),
+                Some(leader) => match self.forward(request, leader, command, attempts.deadline).await {
+                    Ok(reply) => {
+                        return (self.decode_reply)(reply).map_err(|why| ProposeError::Reply { why });
                     }
-                }
+                    Err(refusal) => Err(refusal),
+                },
                 None => {
                     let arrival = Some(admitted.arrival);
                     let here = self.propose_locally(request, command.clone(), arrival, attempts.deadline);
@@ -143,7 +143,7 @@ impl<S: StateMachine> Shared<S> {
         command: Bytes,
         arrival: Option<Arrival>,
         deadline: Instant,
-    ) -> ProposalOutcome<S::Reply> {
+    ) -> ProposalOutcome {
         let (sender, outcome) = oneshot::channel();
         let mut answer = Responder::new(sender, request.replicate());
         answer.arrival = arrival;
@@ -162,7 +162,19 @@ impl<S: StateMachine> Shared<S> {
     }
 
     /// Forwards a command to the leader and returns the encoded reply. Later local reads include the command.
-    async fn forward(
+    ///
+    /// Boxed to keep the future of a proposal small, and to compile this in no other crate.
+    fn forward<'a>(
+        &'a self,
+        request: &'a Request,
+        leader: NodeId,
+        command: &'a [u8],
+        deadline: Instant,
+    ) -> Pin<Box<dyn Future<Output = Result<Bytes, Failed>> + Send + 'a>> {
+        Box::pin(self.forward_in_newest_format(request, leader, command, deadline))
+    }
+
+    async fn forward_in_newest_format(
         &self,
         request: &Request,
         leader: NodeId,
@@ -304,8 +316,4 @@ impl From<Refusal> for Failed {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
     }
-}
-
-fn read_reply<R: TryFrom<Bytes, Error: std::fmt::Display>>(reply: Bytes) -> Result<R, ProposeError> {
-    R::try_from(reply).map_err(|error| ProposeError::Reply { why: error.to_string() })
 }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use quorate_core::{Index, Snapshot, StateMachine};
+use quorate_core::{Index, Snapshot};
 use tokio::{
     sync::oneshot,
     time::{self, Instant, timeout_at},
@@ -11,30 +11,43 @@ use tokio::{
 use super::{
     Shared,
     inbox::Inbox,
-    pending::{ClosureRead, ReadOutcome},
+    pending::{PendingRead, Query, ReadOutcome},
     permit::Permit,
     retry::Attempts,
 };
 use crate::types::{
     consistency::Consistency,
     error::{ReadError, Refusal},
+    machine::AnyMachine,
 };
 
-impl<S: StateMachine> Shared<S> {
+impl Shared {
     /// Implements [`Node::read_with`](crate::Node::read_with), or [`Node::glance`](crate::Node::glance) if
     /// `inline` is set. `read` also receives the state machine's position in the log. Whatever the consistency,
     /// it waits until `floor` is applied.
     pub(crate) async fn read<F, R>(
         &self,
-        mut read: F,
+        read: F,
         consistency: Consistency,
         floor: Option<Index>,
         inline: bool,
     ) -> Result<R, ReadError>
     where
-        F: FnOnce(&S, &Snapshot) -> R + Send + 'static,
+        F: FnOnce(&AnyMachine, &Snapshot) -> R + Send + 'static,
         R: Send + 'static,
     {
+        let query = self.run_query(Query::new(read), consistency, floor, inline).await?;
+        Ok(query.into_result())
+    }
+
+    /// The part of [`Shared::read`] that does not depend on the closure.
+    async fn run_query(
+        &self,
+        mut query: Query,
+        consistency: Consistency,
+        floor: Option<Index>,
+        inline: bool,
+    ) -> Result<Query, ReadError> {
         let is_stale = consistency == Consistency::Stale;
         let consistency = floor.map_or(consistency, |floor| with_floor(consistency, floor));
 
@@ -53,20 +66,19 @@ impl<S: StateMachine> Shared<S> {
             // closed when it hears of the cancellation.
             let mut cancel = CancelOnDrop((consistency != Consistency::Stale).then_some(&self.inbox));
             let (answer, outcome) = oneshot::channel();
-            self.inbox
-                .read(Box::new(ClosureRead { read, answer, permit: Some(permit), inline }), consistency);
+            self.inbox.read(PendingRead { query, answer, permit: Some(permit), inline }, consistency);
             let outcome = timeout_at(attempts.deadline, outcome).await;
             if outcome.is_ok() {
                 cancel.0 = None;
             }
             let refusal = match outcome {
-                Ok(Ok(ReadOutcome::Done(result))) => {
+                Ok(Ok(ReadOutcome::Done(query))) => {
                     self.meter.read_completed(begun.elapsed());
-                    return Ok(result);
+                    return Ok(query);
                 }
                 Ok(Ok(ReadOutcome::Panicked(message))) => return Err(ReadError::Panicked { message }),
                 Ok(Ok(ReadOutcome::Refused(unread, refusal))) => {
-                    read = unread;
+                    query = unread;
                     refusal
                 }
                 Ok(Err(_dropped)) => return Err(ReadError::Stopped(self.why())),
@@ -102,7 +114,7 @@ impl<S: StateMachine> Shared<S> {
     pub(super) async fn catch_up(&self) -> Result<Index, ReadError> {
         let mut attempts = Attempts::new(self.request_timeout);
         loop {
-            let position = |_: &S, at: &Snapshot| at.last.index;
+            let position = |_: &AnyMachine, at: &Snapshot| at.last.index;
             let result = self.read(position, Consistency::Linearizable, None, true).await;
 
             let is_overloaded = matches!(result, Err(ReadError::Overloaded { .. }));
@@ -116,15 +128,15 @@ impl<S: StateMachine> Shared<S> {
     /// times the request timeout.
     pub(crate) async fn read_internal<F, R>(&self, factor: u32, read: F) -> Result<R, ReadError>
     where
-        F: FnOnce(&S, &Snapshot) -> R + Send + 'static,
+        F: FnOnce(&AnyMachine, &Snapshot) -> R + Send + 'static,
         R: Send + 'static,
     {
+        let query = Query::new(read);
         let (answer, outcome) = oneshot::channel();
-        self.inbox
-            .read(Box::new(ClosureRead { read, answer, permit: None, inline: false }), Consistency::Stale);
+        self.inbox.read(PendingRead { query, answer, permit: None, inline: false }, Consistency::Stale);
         let waited = self.request_timeout.saturating_mul(factor);
         match time::timeout(waited, outcome).await {
-            Ok(Ok(ReadOutcome::Done(result))) => Ok(result),
+            Ok(Ok(ReadOutcome::Done(query))) => Ok(query.into_result()),
             Ok(Ok(ReadOutcome::Panicked(message))) => Err(ReadError::Panicked { message }),
             Ok(Ok(ReadOutcome::Refused(..)) | Err(_)) => Err(ReadError::Stopped(self.why())),
             Err(_elapsed) => Err(ReadError::Behind { waited }),
@@ -143,9 +155,9 @@ fn with_floor(consistency: Consistency, floor: Index) -> Consistency {
 
 /// Tells the driver when a caller abandons a read, because the index that the read waits for may never
 /// arrive.
-struct CancelOnDrop<'a, S: StateMachine>(Option<&'a Inbox<S>>);
+struct CancelOnDrop<'a>(Option<&'a Inbox>);
 
-impl<S: StateMachine> Drop for CancelOnDrop<'_, S> {
+impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(inbox) = self.0 {
             inbox.cancel_read();

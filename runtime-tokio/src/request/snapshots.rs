@@ -17,13 +17,14 @@ use crate::{
     types::{
         consistency::Consistency,
         error::{ReadError, Refusal, SnapshotError},
+        machine::AnyMachine,
     },
 };
 
 /// How long `snapshot_for` waits for the state machine. The peer asks again if this is not enough.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl<S: StateMachine> Shared<S> {
+impl Shared {
     /// Returns a connector to the group's other nodes, if there is a transport.
     pub(crate) fn connector(&self) -> Option<Arc<dyn Connector>> {
         let transport = self.host.transport.clone()?;
@@ -43,7 +44,7 @@ impl<S: StateMachine> Shared<S> {
         frozen.await.map_err(|_dropped| ReadError::Stopped(self.why()))
     }
 
-    pub(crate) fn freeze_now(machine: &S, at: &Snapshot) -> FrozenAt {
+    pub(crate) fn freeze_now(machine: &AnyMachine, at: &Snapshot) -> FrozenAt {
         machine.freeze().map(|frozen| (at.clone(), frozen))
     }
 
@@ -103,7 +104,7 @@ impl<S: StateMachine> Shared<S> {
     }
 }
 
-impl<S: StateMachine> Recipient for Shared<S> {
+impl Recipient for Shared {
     fn applied(&self) -> Index {
         Index(self.applied.load(Relaxed))
     }

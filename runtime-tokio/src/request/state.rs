@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{GroupId, Index, Message, NodeId, RoleKind, StateMachine, Term};
+use quorate_core::{GroupId, Index, Message, NodeId, RoleKind, Term};
 use tokio::sync::{Notify, watch};
 
 use super::{
@@ -27,6 +27,7 @@ use crate::{
     telemetry::metrics::Meter,
     types::{
         error::{StopReason, Stopped},
+        reply::DecodeReply,
         status::{Counters, Leadership, Progress, count},
     },
 };
@@ -35,10 +36,10 @@ use crate::{
 pub(crate) type Stamp = Box<dyn Fn(Bytes) -> Bytes + Send + Sync>;
 
 /// The state that a group's handles, driver, workers and transport share.
-pub(crate) struct Shared<S: StateMachine> {
+pub(crate) struct Shared {
     pub(crate) host: Arc<host::Shared>,
     pub(crate) group: GroupId,
-    pub(crate) inbox: Inbox<S>,
+    pub(crate) inbox: Inbox,
     pub(crate) counters: Counters,
     pub(crate) meter: Arc<Meter>,
     /// Incremented whenever the driver does work, so that the metrics sampler can skip idle groups.
@@ -75,18 +76,20 @@ pub(crate) struct Shared<S: StateMachine> {
     /// Set once all of the node's threads have ended.
     pub(crate) ended: watch::Sender<bool>,
     pub(super) request_timeout: Duration,
+    pub(super) decode_reply: DecodeReply,
     /// Set at startup if the node is recorded.
     #[cfg(feature = "record")]
     pub(crate) record_queue: OnceLock<Arc<crate::telemetry::record::RecordQueue>>,
 }
 
-impl<S: StateMachine> Shared<S> {
+impl Shared {
     pub(crate) fn new(
         group: GroupId,
         limits: Limits,
         host: Arc<host::Shared>,
         request_timeout: Duration,
         feed_bytes: usize,
+        decode_reply: DecodeReply,
     ) -> Arc<Self> {
         let leadership = Leadership { term: Term(0), leader: None, role: RoleKind::Follower };
         let progress =
@@ -118,6 +121,7 @@ impl<S: StateMachine> Shared<S> {
             checkpoints: AtomicBool::new(false),
             ended: watch::Sender::new(false),
             request_timeout,
+            decode_reply,
             #[cfg(feature = "record")]
             record_queue: OnceLock::new(),
         })

@@ -3,6 +3,8 @@
 pub(crate) mod config;
 pub(crate) mod consistency;
 pub(crate) mod error;
+pub(crate) mod machine;
+pub(crate) mod reply;
 pub(crate) mod status;
 #[cfg(test)]
 pub(crate) mod testing;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{Index, Input, LogId, Message, NodeId, Recovered, Snapshot, StateMachine, Term};
+use quorate_core::{Index, Input, LogId, Message, NodeId, Recovered, Snapshot, Term};
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
@@ -46,8 +46,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKLOG: usize = 16;
 
 /// Receives the group's traffic during the fetch. It answers no Raft message.
-pub(super) struct Fetcher<S: StateMachine> {
-    shared: Arc<Shared<S>>,
+pub(super) struct Fetcher {
+    shared: Arc<Shared>,
     base: LogId,
     term: Term,
     /// The known members, and nodes that have sent a message: the membership may have changed.
@@ -58,8 +58,8 @@ pub(super) struct Fetcher<S: StateMachine> {
 
 type Streams = mpsc::Receiver<(NodeId, BoxStream)>;
 
-impl<S: StateMachine> Fetcher<S> {
-    pub(super) fn new(shared: Arc<Shared<S>>, recovered: &Recovered) -> (Arc<Self>, Streams) {
+impl Fetcher {
+    pub(super) fn new(shared: Arc<Shared>, recovered: &Recovered) -> (Arc<Self>, Streams) {
         let membership = recovered.memberships.last().map_or(&recovered.base_membership, |(_, last)| last);
         let peers =
             Mutex::new(membership.members().iter().copied().filter(|id| *id != shared.id()).collect());
@@ -188,7 +188,7 @@ impl Recipient for NotStarted {
     fn deliver(&self, _: NodeId, _: Message) {}
 }
 
-impl<S: StateMachine> GroupHandle for Fetcher<S> {
+impl GroupHandle for Fetcher {
     fn receive(&self, from: NodeId, _: Message) {
         lock(&self.peers).insert(from);
     }

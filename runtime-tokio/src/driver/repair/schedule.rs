@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_core::{Instant, StateMachine};
+use quorate_core::Instant;
 use tokio::task::AbortHandle;
 use tracing::warn;
 
@@ -86,12 +86,7 @@ impl Repairs {
     }
 
     /// Schedules the next scrub, or starts it if it is due.
-    pub(crate) fn poll_scrub<S: StateMachine>(
-        &mut self,
-        now: Instant,
-        shared: &Arc<Shared<S>>,
-        store: &Arc<dyn AnySnapshots>,
-    ) {
+    pub(crate) fn poll_scrub(&mut self, now: Instant, shared: &Arc<Shared>, store: &Arc<dyn AnySnapshots>) {
         match self.scrub {
             Scrub::Unscheduled if !self.scrub_interval.is_zero() => {
                 let pause = u64::try_from(self.scrub_interval.as_micros()).unwrap_or(u64::MAX);

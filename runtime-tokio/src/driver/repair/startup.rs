@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use quorate_core::{
     Action, Body, Config, Index, Input, Instant, LogId, Message, NodeId, Raft, Recovered, Snapshot,
-    StateMachine,
 };
 use tokio::sync::oneshot;
 
@@ -39,13 +38,13 @@ struct Unrepairable {
 /// The damage if the state machine needs a snapshot, and the store has only a marker.
 const LOST_STATE: &str = "the state machine's own storage is missing, damaged or older than the log";
 
-impl<S: StateMachine> Shared<S> {
+impl Shared {
     /// Opens the snapshot to start from, repairing it first if needed, and updates `recovered` to match.
     pub(crate) async fn open_intact_snapshot(
         self: &Arc<Self>,
         recovered: &mut Recovered,
-        jobs: &serial::Sender<apply::Job<S>>,
-        guard: &ShutdownGuard<S>,
+        jobs: &serial::Sender<apply::Job>,
+        guard: &ShutdownGuard,
     ) -> Result<Option<Box<dyn AnyReader>>, StartError> {
         let (answer, applied) = oneshot::channel();
         drop(jobs.send(apply::Job::Applied(answer)));
@@ -128,7 +127,7 @@ impl<S: StateMachine> Shared<S> {
     async fn replace_from_peer(
         self: &Arc<Self>,
         recovered: &Recovered,
-        guard: &ShutdownGuard<S>,
+        guard: &ShutdownGuard,
         damaged: &mut Vec<(LogId, String)>,
     ) -> Result<(), StartError> {
         let _gauge = self.meter.damaged();

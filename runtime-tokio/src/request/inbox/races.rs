@@ -1,12 +1,6 @@
 //! Concurrency tests of the inbox, under shuttle.
 
-use std::{
-    future::poll_fn,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-};
+use std::{future::poll_fn, sync::Arc};
 
 use quorate_core::Snapshot;
 use shuttle::{
@@ -17,77 +11,41 @@ use shuttle::{
 
 use super::*;
 use crate::{
-    exec::races::check, request::pending::AdminOp, telemetry::trace::Stages, types::testing::Nothing,
+    exec::races::check,
+    request::pending::{AdminOp, Query, ReadOutcome},
+    telemetry::trace::Stages,
+    types::{machine::AnyMachine, testing::Nothing},
 };
 
 const SENDERS: usize = 3;
 const PENDING: usize = 2;
 
-type Shared = Arc<Inbox<Nothing>>;
+type Shared = Arc<Inbox>;
 
 fn inbox(pending: usize) -> Shared {
     Arc::new(Inbox::new(Limits { pending, proposal_bytes: 1 << 20, message_bytes: 1 << 20 }))
 }
 
-/// Counts read outcomes.
-#[derive(Clone, Default)]
-struct Reads {
-    run: Arc<AtomicUsize>,
-    refused: Arc<AtomicUsize>,
-    dropped: Arc<AtomicUsize>,
-}
-
-struct Read {
-    reads: Reads,
-    ended: bool,
-}
-
-impl Read {
-    fn new(reads: &Reads) -> Box<Self> {
-        Box::new(Self { reads: reads.clone(), ended: false })
-    }
-}
-
-impl PendingRead<Nothing> for Read {
-    fn run(mut self: Box<Self>, _: &Nothing, _: &Snapshot) {
-        self.ended = true;
-        self.reads.run.fetch_add(1, Relaxed);
-    }
-
-    fn refuse(mut self: Box<Self>, _: Refusal) {
-        self.ended = true;
-        self.reads.refused.fetch_add(1, Relaxed);
-    }
-
-    fn is_closed(&self) -> bool {
-        false
-    }
-
-    fn is_inline(&self) -> bool {
-        false
-    }
-}
-
-impl Drop for Read {
-    fn drop(&mut self) {
-        if !self.ended {
-            self.reads.dropped.fetch_add(1, Relaxed);
-        }
-    }
+/// Queues a read, and returns the channel for its outcome.
+fn read(inbox: &Inbox, consistency: Consistency) -> oneshot::Receiver<ReadOutcome> {
+    let (answer, outcome) = oneshot::channel();
+    let query = Query::new(|_: &AnyMachine, _: &Snapshot| ());
+    inbox.read(PendingRead { query, answer, permit: None, inline: false }, consistency);
+    outcome
 }
 
 /// Waits for work and drains it.
-fn next(inbox: &Inbox<Nothing>, work: &mut Work<Nothing>) {
+fn next(inbox: &Inbox, work: &mut Work) {
     block_on(poll_fn(|context| inbox.poll(context, Hold::default())));
     inbox.take(work);
     assert!(!work.is_empty_but_for(Hold::default()), "woken for nothing");
 }
 
 /// Queues a command and waits for its outcome.
-fn propose(inbox: &Inbox<Nothing>) -> Result<Bytes, Refusal> {
+fn propose(inbox: &Inbox) -> Result<Bytes, Refusal> {
     let (answer, outcome) = oneshot::channel();
     inbox.propose(Bytes::new(), Responder::new(answer, Stages::none()))?;
-    block_on(outcome).expect("an accepted proposal gets an outcome").map(|(_, reply)| reply)
+    block_on(outcome).expect("an accepted proposal gets an outcome").map(|(_, reply)| reply.into())
 }
 
 fn stopped() -> Stopped {
@@ -99,17 +57,17 @@ fn stopped() -> Stopped {
 fn every_kind_of_work_wakes_the_driver() {
     check(|| {
         let inbox = inbox(99);
-        let put = |what: fn(&Inbox<Nothing>)| {
+        let put = |what: fn(&Inbox)| {
             let inbox = inbox.clone();
             thread::spawn(move || what(&inbox))
         };
-        let all: [fn(&Inbox<Nothing>); 11] = [
+        let all: [fn(&Inbox); 11] = [
             |inbox| {
                 let answer = Responder::new(oneshot::channel().0, Stages::none());
                 assert_eq!(inbox.propose(Bytes::new(), answer), Ok(()));
             },
-            |inbox| inbox.read(Read::new(&Reads::default()), Consistency::Linearizable),
-            |inbox| inbox.read(Read::new(&Reads::default()), Consistency::AtLeast(Index(1))),
+            |inbox| drop(read(inbox, Consistency::Linearizable)),
+            |inbox| drop(read(inbox, Consistency::AtLeast(Index(1)))),
             |inbox| assert_eq!(inbox.request_status(oneshot::channel().0), Ok(())),
             |inbox| {
                 let request = AdminRequest { op: AdminOp::Campaign, answer: oneshot::channel().0 };
@@ -172,13 +130,13 @@ fn wakes_the_latest_waker() {
 
 /// Answers requests for at most `times` drains or until told to stop, then closes the inbox. Returns the
 /// number of proposals.
-fn drive(inbox: &Inbox<Nothing>, times: usize) -> usize {
+fn drive(inbox: &Inbox, times: usize) -> usize {
     let mut answered = 0;
     for _ in 0..times {
         let mut work = Work::new();
         next(inbox, &mut work);
         for proposed in work.proposals {
-            proposed.answer.send(Ok((Index(1), Bytes::new())));
+            proposed.answer.send(Ok((Index(1), Bytes::new().into())));
             answered += 1;
         }
         for read in work.reads {
@@ -186,7 +144,7 @@ fn drive(inbox: &Inbox<Nothing>, times: usize) -> usize {
                 last: quorate_core::LogId::ZERO,
                 membership: quorate_core::Membership::of_voters([NodeId(1)]),
             };
-            read.run(&Nothing, &at);
+            read.run(&AnyMachine::new(Nothing), &at);
         }
         if work.stop.is_some() {
             break;
@@ -199,19 +157,18 @@ fn drive(inbox: &Inbox<Nothing>, times: usize) -> usize {
 #[test]
 fn each_request_is_resolved_once_during_close() {
     check(|| {
-        let (inbox, reads) = (inbox(99), Reads::default());
+        let inbox = inbox(99);
         let driver = inbox.clone();
         // The driver ends by itself, as on a failure, or earlier on request.
         let by_itself = thread_rng().r#gen();
         let times = if by_itself { thread_rng().gen_range(0..3) } else { usize::MAX };
         let driver = thread::spawn(move || drive(&driver, times));
         let sending = |_| {
-            let (inbox, reads) = (inbox.clone(), reads.clone());
+            let inbox = inbox.clone();
             thread::spawn(move || {
                 let mut outcomes = Vec::new();
                 for _ in 0..2 {
-                    inbox.read(Read::new(&reads), Consistency::Linearizable);
-                    outcomes.push(propose(&inbox));
+                    outcomes.push((read(&inbox, Consistency::Linearizable), propose(&inbox)));
                 }
                 outcomes
             })
@@ -222,13 +179,19 @@ fn each_request_is_resolved_once_during_close() {
             assert_eq!(propose(&inbox), Err(Refusal::Stopped(stopped())), "no requests from now on");
         }
         let answered = driver.join().unwrap();
-        let outcomes: Vec<_> = sending.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
+        let (reads, outcomes): (Vec<_>, Vec<_>) =
+            sending.into_iter().flat_map(|thread| thread.join().unwrap()).unzip();
         let (done, refused): (Vec<_>, Vec<_>) = outcomes.into_iter().partition(Result::is_ok);
         assert_eq!(done.len(), answered);
         assert!(refused.iter().all(|outcome| *outcome == Err(Refusal::Stopped(stopped()))));
-        let [run, refused, dropped] =
-            [&reads.run, &reads.refused, &reads.dropped].map(|count| count.load(Relaxed));
-        assert_eq!((run + refused, dropped), (2 * SENDERS, 0));
+        assert_eq!(reads.len(), 2 * SENDERS);
+        for mut read in reads {
+            let outcome = read.try_recv();
+            assert!(
+                matches!(outcome, Ok(ReadOutcome::Done(_) | ReadOutcome::Refused(..))),
+                "a read was dropped"
+            );
+        }
         assert!(!inbox.receive(NodeId(2), Message { term: quorate_core::Term(1), body: Body::TimeoutNow }));
         assert!(inbox.lock().work.is_empty_but_for(Hold::default()), "nothing is kept");
     });
@@ -269,7 +232,7 @@ fn pending_proposals_never_exceed_the_limit() {
                 assert!((held.len() + waiting..=PENDING).contains(&known), "{known} are known");
                 // Answer some now, and the rest after more may have arrived.
                 for proposed in held.drain(..thread_rng().gen_range(0..=held.len())) {
-                    proposed.answer.send(Ok((Index(1), Bytes::new())));
+                    proposed.answer.send(Ok((Index(1), Bytes::new().into())));
                     answered += 1;
                 }
                 if work.stop.is_some() {

@@ -1,0 +1,277 @@
+//! Validates a node's settings, recovers its group and starts its driver.
+
+use std::{
+    num::NonZeroU64,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use quorate_core::{Config, GroupId, Index, NodeId, Raft, Snapshot, driver::Screen};
+use tokio::{runtime::Handle, sync::oneshot};
+use tracing::{info, warn};
+
+use super::node::Node;
+#[cfg(feature = "record")]
+use crate::telemetry::record::Recording;
+use crate::{
+    divergence::{DivergenceDetector, Origin, Stride},
+    driver::{
+        Driver, Parts, Queues, apply, recorded::RecordedRaft, shutdown::ShutdownGuard,
+        snapshot_manager::SnapshotManager,
+    },
+    exec::{
+        serial::{Kind, ThreadUse},
+        thread::{Alive, track_threads},
+    },
+    host::{self, GroupSlot, Host, HostBuilder, Open, Opening, SlotError},
+    request::{Shared, Stamp, inbox::Limits},
+    snapshot::scrub::DEFAULT_SCRUB_INTERVAL,
+    transport::BoxFuture,
+    types::{
+        config::{
+            DEFAULT_FEED_BYTES, DEFAULT_MAX_PENDING, DEFAULT_REQUEST_TIMEOUT, DEFAULT_SHUTDOWN_TIMEOUT,
+            NodeConfigError, SnapshotPolicy, validate_driver,
+        },
+        error::{StartError, StopReason},
+        machine::AnyMachine,
+        status::{Leadership, Progress},
+    },
+};
+
+/// What a [`Builder`](crate::Builder) holds, whatever its state machine is.
+pub(super) struct Settings {
+    pub(super) config: Config,
+    pub(super) home: Home,
+    pub(super) request_timeout: Duration,
+    pub(super) shutdown_timeout: Duration,
+    pub(super) max_pending: usize,
+    pub(super) snapshots: SnapshotPolicy,
+    pub(super) scrub_interval: Duration,
+    pub(super) disk_stall_timeout: Option<Duration>,
+    pub(super) feed_bytes: usize,
+    pub(super) compare_state_every: Option<NonZeroU64>,
+    pub(super) stamp: Option<Stamp>,
+    pub(super) leader_preference: u8,
+    /// The validation error from [`Builder::with_config`](crate::Builder::with_config), reported at start.
+    pub(super) config_error: Option<NodeConfigError>,
+    #[cfg(feature = "record")]
+    pub(super) recording: Option<Recording>,
+}
+
+/// The host that the node will run on.
+pub(super) enum Home {
+    /// An existing host.
+    Host(Host),
+    /// A host created for this node alone.
+    Own { host: HostBuilder, store: Option<OpenStore> },
+}
+
+type OpenStore = Box<dyn FnOnce(HostBuilder) -> Result<Host, StartError> + Send>;
+
+impl Settings {
+    pub(super) fn new(id: NodeId, group: GroupId, home: Home) -> Self {
+        let mut config = Config::new(id);
+        config.group = group;
+        Self {
+            config,
+            home,
+            request_timeout: DEFAULT_REQUEST_TIMEOUT,
+            shutdown_timeout: DEFAULT_SHUTDOWN_TIMEOUT,
+            max_pending: DEFAULT_MAX_PENDING,
+            snapshots: SnapshotPolicy::default(),
+            scrub_interval: DEFAULT_SCRUB_INTERVAL,
+            disk_stall_timeout: None,
+            feed_bytes: DEFAULT_FEED_BYTES,
+            compare_state_every: None,
+            stamp: None,
+            leader_preference: 0,
+            config_error: None,
+            #[cfg(feature = "record")]
+            recording: None,
+        }
+    }
+
+    /// Implements [`Builder::start`](crate::Builder::start). The future is boxed, because an `async fn` is compiled
+    /// again in each crate that awaits it.
+    pub(super) fn start(self, machine: AnyMachine) -> BoxFuture<Result<Node<AnyMachine>, StartError>> {
+        Box::pin(self.run(machine))
+    }
+
+    async fn run(mut self, machine: AnyMachine) -> Result<Node<AnyMachine>, StartError> {
+        Handle::try_current().map_err(|_| StartError::NoRuntime)?;
+        if let Some(config_error) = self.config_error.take() {
+            return Err(config_error.into());
+        }
+        self.config.validate()?;
+        let stall = self.disk_stall_timeout.unwrap_or(self.config.election_timeout);
+        validate_driver(self.request_timeout, self.shutdown_timeout, stall, self.max_pending)?;
+        self.snapshots.validate()?;
+        let (host, own) = match std::mem::replace(
+            &mut self.home,
+            Home::Own { host: HostBuilder::new(self.config.id), store: None },
+        ) {
+            Home::Host(host) => (host, false),
+            Home::Own { host, store } => (store.ok_or(StartError::NoStore)?(host)?, true),
+        };
+        let (alive, mut ended) = track_threads();
+        match self.assemble(&host, own, machine, alive).await {
+            Ok((shared, driver)) => {
+                tokio::spawn(Box::new(driver).run(ended));
+                Ok(Node::new(shared))
+            }
+            Err(error) => {
+                // Wait until everything is closed, so that the caller can reopen it.
+                ended.wait().await;
+                if own {
+                    host.shutdown().await;
+                }
+                Err(error)
+            }
+        }
+    }
+
+    async fn assemble(
+        self,
+        host: &Host,
+        own: bool,
+        machine: AnyMachine,
+        alive: Alive,
+    ) -> Result<(Arc<Shared>, Driver), StartError> {
+        let (id, group) = (host.id(), self.config.group);
+        let slot = GroupSlot::take(&host.shared, group).map_err(|why| match why {
+            SlotError::Taken => StartError::AlreadyOpen(group),
+            SlotError::Closed => StartError::HostClosed,
+        })?;
+        let queues = host.shared.queues().ok_or(StartError::HostClosed)?;
+        let (requests, feeds) = (self.request_timeout, self.feed_bytes);
+        let shared =
+            Shared::new(group, self.limits(), host.shared.clone(), requests, feeds, machine.decode_reply);
+        if let Some(stamp) = self.stamp {
+            shared.stamp.get_or_init(|| stamp);
+        }
+
+        // From here on the store thread may have the group open. The guard closes it, even if this future is
+        // dropped.
+        let mut guard = ShutdownGuard::new(shared.clone(), slot, own.then(|| host.clone()));
+        let (answer, opened) = oneshot::channel();
+        let job = host::Job::Open(Opening { group, handle: shared.clone(), answer });
+        queues.writes.send(job).map_err(|_| StartError::HostClosed)?;
+        // Closing the host waits for all queue handles to drop, and this future may stay unpolled
+        // indefinitely.
+        drop(queues);
+        // The sender is dropped if the store failed before it reached this request.
+        let Open { mut recovered, commit_hint } = opened.await.map_err(|_| StartError::HostClosed)??;
+
+        let membership = recovered.memberships.last().map_or(&recovered.base_membership, |(_, last)| last);
+        let members = membership.members().len();
+        if members > 1 && host.shared.transport.is_none() {
+            return Err(StartError::NoTransport { members });
+        }
+        if !membership.contains(id) {
+            warn!(
+                node = %id, %group, ?membership,
+                "this node is not a member of its group; waiting to be added"
+            );
+        }
+
+        let quit = Arc::new(AtomicBool::new(false));
+        let base = Snapshot { last: recovered.base, membership: recovered.base_membership.clone() };
+        let worker = apply::Applier::new(machine, base, shared.clone(), quit.clone(), alive.clone());
+        let name = || format!("quorate-{id}-apply-{group}");
+        // A lone group gets a dedicated thread. Among thousands of groups most are idle, so they share a
+        // pool.
+        let usage = if own { ThreadUse::Dedicated } else { ThreadUse::Pooled };
+        let jobs = host.shared.runner.spawn_serial(name, Kind::Apply, usage, worker)?;
+        let snapshot = Box::pin(shared.open_intact_snapshot(&mut recovered, &jobs, &guard)).await?;
+        let snapshot_bytes = snapshot.as_ref().map_or(0, |reader| reader.info().bytes);
+        let (answer, started) = oneshot::channel();
+        let start = apply::Start { recovered: recovered.clone(), snapshot, answer };
+        // The worker has just started, so the send succeeds.
+        drop(jobs.send(apply::Job::Start(Box::new(start))));
+        let apply::Started { at, cannot_restore } = started.await.map_err(|_| StartError::Restore {
+            at: recovered.snapshot.as_ref().map_or(recovered.base, |snapshot| snapshot.last),
+            source: "the state machine panicked".into(),
+        })??;
+        let queues = host.shared.queues().ok_or(StartError::HostClosed)?;
+        recovered.applied = at.last.index;
+        shared.applied.store(at.last.index.0, Relaxed);
+        if let Some(every) = self.compare_state_every {
+            let restored = recovered.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.last.index);
+            let origin = Origin { incarnation: recovered.incarnation, restored };
+            let (host, meter, found) = (host.shared.clone(), shared.meter.clone(), shared.findings.clone());
+            let members = at.membership.members();
+            let detector =
+                DivergenceDetector::new(group, Stride::new(every), origin, members, host, meter, found);
+            shared.detector.get_or_init(|| detector);
+        }
+        let mut snapshots =
+            SnapshotManager::new(&self.snapshots, &shared, &queues, alive, &recovered, snapshot_bytes)
+                .scrub_every(self.scrub_interval);
+        if let Some(error) = cannot_restore {
+            warn!(
+                node = %id, %group, %error,
+                "the state machine cannot restore its own snapshot, so the log is not compacted and will \
+                 grow without bound; implement or fix `restore`"
+            );
+            snapshots.keep_log();
+        }
+        info!(
+            node = %id, %group, members,
+            incarnation = %recovered.incarnation, last = %recovered.last, applied = %recovered.applied,
+            "starting"
+        );
+
+        let stall = self.disk_stall_timeout.unwrap_or(self.config.election_timeout);
+        let now = host.shared.clock.now();
+        #[cfg(feature = "record")]
+        let origin = self.recording.map(|recording| (recording, self.config.clone(), recovered.clone()));
+        let screen = Screen::new(id, &recovered, commit_hint);
+        let raft = Raft::new(self.config, recovered, now)?;
+        // Start recording only after the core has validated the recovered state.
+        #[cfg(feature = "record")]
+        let recorder = origin.map(|(recording, config, recovered)| {
+            let (recorder, record_queue) = recording.start(&config, &recovered, now, snapshots.alive());
+            shared.record_queue.get_or_init(|| record_queue);
+            recorder
+        });
+        shared.leadership.update(Leadership::of(&raft));
+        shared.progress.update(Progress::of(&raft, at.last.index));
+
+        guard.open().map_err(|_closed| StartError::HostClosed)?;
+        // Checked after the group is open, so that a concurrent fence cannot miss it.
+        if let Some(why) = host.shared.verifier.fenced() {
+            shared.inbox.stop(StopReason::Storage(why.to_string().into()));
+        }
+        if self.leader_preference > 0 {
+            shared.prefer(self.leader_preference, raft.config().election_timeout);
+        }
+        let driver = Driver::new(Parts {
+            guard,
+            raft: RecordedRaft::new(
+                raft,
+                #[cfg(feature = "record")]
+                recorder,
+            ),
+            shared: shared.clone(),
+            queues: Queues { store: queues, jobs, quit },
+            snapshots,
+            screen,
+            applied: at.last.index,
+            now,
+            shutdown_timeout: self.shutdown_timeout,
+            disk_stall_timeout: stall,
+        });
+        Ok((shared, driver))
+    }
+
+    const fn limits(&self) -> Limits {
+        Limits {
+            pending: self.max_pending,
+            proposal_bytes: self.config.max_uncommitted_bytes,
+            message_bytes: self.config.max_unpersisted_bytes,
+        }
+    }
+}
