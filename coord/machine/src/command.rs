@@ -61,7 +61,13 @@ impl Command {
     pub const fn format(&self) -> u32 {
         match self {
             Self::Put(_) | Self::DeleteRange(_) | Self::Txn(_) | Self::Compact(_) | Self::Recovered(_) => 1,
-            _ => 2,
+            Self::Tick(_)
+            | Self::LeaseGrant(_)
+            | Self::LeaseRevoke(_)
+            | Self::LeaseRenew(_)
+            | Self::Alarm(_)
+            | Self::Members(_)
+            | Self::Auth(_) => 2,
         }
     }
 
@@ -78,21 +84,34 @@ impl Command {
             Self::Put(_) => true,
             Self::DeleteRange(delete) => delete.range_end.is_empty(),
             Self::Txn(txn) => is_brief(txn, |_| true),
-            _ => false,
+            Self::Compact(_)
+            | Self::Recovered(_)
+            | Self::Tick(_)
+            | Self::LeaseGrant(_)
+            | Self::LeaseRevoke(_)
+            | Self::LeaseRenew(_)
+            | Self::Alarm(_)
+            | Self::Members(_)
+            | Self::Auth(_) => false,
         }
     }
 
     /// Returns whether the cluster also issues this kind of command itself, without a client.
     pub(super) const fn can_be_internal(&self) -> bool {
-        matches!(
-            self,
+        match self {
             Self::Compact(_)
-                | Self::Recovered(_)
-                | Self::Tick(_)
-                | Self::LeaseRenew(_)
-                | Self::Alarm(_)
-                | Self::Members(_)
-        )
+            | Self::Recovered(_)
+            | Self::Tick(_)
+            | Self::LeaseRenew(_)
+            | Self::Alarm(_)
+            | Self::Members(_) => true,
+            Self::Put(_)
+            | Self::DeleteRange(_)
+            | Self::Txn(_)
+            | Self::LeaseGrant(_)
+            | Self::LeaseRevoke(_)
+            | Self::Auth(_) => false,
+        }
     }
 
     /// Rejects a leader's members change that was appended in a term other than that leader's.

@@ -130,7 +130,16 @@ impl KvError {
             Self::MembersBusy => Code::MembersBusy,
             Self::MembersRefused(_) => Code::MembersRefused,
             Self::BadCommand(_) => Code::BadCommand,
-            _ => Code::Unknown,
+            Self::EmptyKey
+            | Self::ValueProvided
+            | Self::LeaseProvided
+            | Self::InvalidSort
+            | Self::TooManyOps
+            | Self::DuplicateKey
+            | Self::NotCapable
+            | Self::TooLarge
+            | Self::AnswerTooLarge
+            | Self::Auth(_) => Code::Unknown,
         };
         let detail = match self {
             Self::BadCommand(detail) | Self::MembersRefused(detail) => detail.clone(),

@@ -65,7 +65,13 @@ impl ShutdownGuard {
             // A startup error is returned to the caller instead of logged.
             _ if !first || !self.opened => {}
             StopReason::Shutdown | StopReason::Dropped => info!(%node, %group, %why, "stopped"),
-            _ => error!(%node, %group, %why, "stopped"),
+            StopReason::Storage(_)
+            | StopReason::Restore { .. }
+            | StopReason::StateMachine { .. }
+            | StopReason::Panicked { .. }
+            | StopReason::Died => {
+                error!(%node, %group, %why, "stopped");
+            }
         }
     }
 

@@ -235,7 +235,13 @@ impl SnapshotManager {
             Event::Membership { membership, .. } => {
                 self.cancel_sends(|sending| !membership.contains(sending.to));
             }
-            _ => {}
+            Event::Peer { mode: Mode::Snapshot, .. }
+            | Event::Leader { .. }
+            | Event::Truncated { .. }
+            | Event::Transfer { .. }
+            | Event::Asleep
+            | Event::Awake
+            | Event::Stopped => {}
         }
     }
 

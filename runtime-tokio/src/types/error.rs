@@ -297,7 +297,20 @@ impl From<Rejected> for ControlError {
             Rejected::NotVoter => Self::NotVoter,
             Rejected::Leased => Self::Leased,
             Rejected::Overloaded { .. } => Self::Overloaded { what: rejected.to_string() },
-            _ => Self::Refused { why: rejected.to_string() },
+            Rejected::Empty
+            | Rejected::TooBig { .. }
+            | Rejected::Malformed(_)
+            | Rejected::Unexpected { .. }
+            | Rejected::StaleReceipt
+            | Rejected::StaleLoad
+            | Rejected::BadLoad
+            | Rejected::BadApplied { .. }
+            | Rejected::WrongTerm { .. }
+            | Rejected::BadSnapshot { .. }
+            | Rejected::StaleSend
+            | Rejected::NotMember { .. }
+            | Rejected::Exhausted
+            | Rejected::Stopped => Self::Refused { why: rejected.to_string() },
         }
     }
 }
@@ -392,7 +405,23 @@ impl From<Rejected> for Refusal {
             Rejected::Transferring { to } => Self::Transferring(to),
             Rejected::Overloaded { .. } => Self::Overloaded(rejected.to_string()),
             Rejected::TooBig { bytes, bound } => Self::TooBig { bytes, bound },
-            _ => Self::Other(rejected.to_string()),
+            Rejected::Empty
+            | Rejected::Malformed(_)
+            | Rejected::Unexpected { .. }
+            | Rejected::StaleReceipt
+            | Rejected::StaleLoad
+            | Rejected::BadLoad
+            | Rejected::BadApplied { .. }
+            | Rejected::WrongTerm { .. }
+            | Rejected::NoSuchVoter
+            | Rejected::NotVoter
+            | Rejected::Leased
+            | Rejected::Change(_)
+            | Rejected::BadSnapshot { .. }
+            | Rejected::StaleSend
+            | Rejected::NotMember { .. }
+            | Rejected::Exhausted
+            | Rejected::Stopped => Self::Other(rejected.to_string()),
         }
     }
 }

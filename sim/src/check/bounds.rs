@@ -43,11 +43,27 @@ impl Cluster {
                 Body::Append { entries, .. } => {
                     check_append(slot as u64 + 1, &self.setup.config, entries.as_slice())
                 }
-                _ => Ok(()),
+                Body::PreVote { .. }
+                | Body::PreVoteReply { .. }
+                | Body::Vote { .. }
+                | Body::VoteReply { .. }
+                | Body::Appended { .. }
+                | Body::Conflict { .. }
+                | Body::Heartbeat { .. }
+                | Body::HeartbeatReply { .. }
+                | Body::Commit { .. }
+                | Body::ReadIndex { .. }
+                | Body::ReadIndexReply { .. }
+                | Body::TimeoutNow
+                | Body::InstallSnapshot { .. } => Ok(()),
             },
             Action::Write(write) => self.check_write(slot, write),
             Action::Apply(apply) => self.check_apply(slot, apply),
-            _ => Ok(()),
+            Action::Restore(_)
+            | Action::SendSnapshot(_)
+            | Action::Load(_)
+            | Action::Resolve { .. }
+            | Action::Event(_) => Ok(()),
         }
     }
 

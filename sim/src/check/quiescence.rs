@@ -70,7 +70,15 @@ impl SleepInput {
                 Self::Cause(Some(Count::WokenByChanges), None)
             }
             Input::Campaign | Input::ForgetLeader => Self::Cause(None, Some(Count::WokenByWishes)),
-            _ => Self::Cause(None, None),
+            Input::Read { kind: ReadKind::AtLeast(_), .. }
+            | Input::CancelRead { .. }
+            | Input::AbortTransfer
+            | Input::Compact { .. }
+            | Input::SnapshotSent { .. }
+            | Input::Persisted(_)
+            | Input::Loaded { .. }
+            | Input::Applied { .. }
+            | Input::StorageFailed => Self::Cause(None, None),
         }
     }
 

@@ -317,14 +317,25 @@ pub(crate) fn as_send(action: &Action) -> Option<(u64, &Message)> {
     match action {
         Action::Send { to, message } => Some((to.0, message)),
         Action::SendSnapshot(send) => Some((send.to.0, &send.message)),
-        _ => None,
+        Action::Write(_)
+        | Action::Apply(_)
+        | Action::Restore(_)
+        | Action::Load(_)
+        | Action::Resolve { .. }
+        | Action::Event(_) => None,
     }
 }
 
 pub(crate) const fn as_write(action: &Action) -> Option<&Write> {
     match action {
         Action::Write(write) => Some(write),
-        _ => None,
+        Action::Send { .. }
+        | Action::Apply(_)
+        | Action::Restore(_)
+        | Action::SendSnapshot(_)
+        | Action::Load(_)
+        | Action::Resolve { .. }
+        | Action::Event(_) => None,
     }
 }
 
@@ -339,6 +350,20 @@ pub(crate) const fn taken_tokens(input: &Input) -> Option<Tokens> {
         Input::Read { token, .. }
         | Input::ChangeMembership { token, .. }
         | Input::TransferLeadership { token, .. } => Some(Tokens::one(*token)),
-        _ => None,
+        Input::Tick
+        | Input::CancelRead { .. }
+        | Input::AbortTransfer
+        | Input::StepDown
+        | Input::Campaign
+        | Input::ForgetLeader
+        | Input::Compact { .. }
+        | Input::SnapshotSent { .. }
+        | Input::Unreachable { .. }
+        | Input::Reachable { .. }
+        | Input::Receive { .. }
+        | Input::Persisted(_)
+        | Input::Loaded { .. }
+        | Input::Applied { .. }
+        | Input::StorageFailed => None,
     }
 }

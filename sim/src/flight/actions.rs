@@ -84,7 +84,14 @@ impl View {
                 );
                 Ok(())
             }
-            _ => self.term_is_durable(message),
+            Body::Conflict { .. }
+            | Body::Heartbeat { .. }
+            | Body::HeartbeatReply { .. }
+            | Body::Commit { .. }
+            | Body::ReadIndex { .. }
+            | Body::ReadIndexReply { .. }
+            | Body::TimeoutNow
+            | Body::InstallSnapshot { .. } => self.term_is_durable(message),
         }
     }
 

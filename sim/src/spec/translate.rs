@@ -454,6 +454,9 @@ pub(super) const fn send_action(body: &Body) -> &'static str {
         Body::Heartbeat { .. } | Body::Commit { .. } => "SendCommit",
         Body::TimeoutNow => "SendTimeoutNow",
         Body::InstallSnapshot { .. } => "SendSnapshot",
-        _ => "SendOther",
+        Body::Conflict { .. }
+        | Body::HeartbeatReply { .. }
+        | Body::ReadIndex { .. }
+        | Body::ReadIndexReply { .. } => "SendOther",
     }
 }

@@ -102,7 +102,11 @@ pub(super) fn message_value(from: u64, to: u64, message: &Message) -> Value {
         Body::InstallSnapshot { snapshot } => {
             fields.extend([("last", id(&snapshot.last)), ("who", membership_value(&snapshot.membership))]);
         }
-        _ => {}
+        Body::Conflict { .. }
+        | Body::HeartbeatReply { .. }
+        | Body::ReadIndex { .. }
+        | Body::ReadIndexReply { .. }
+        | Body::TimeoutNow => {}
     }
     Value::record(fields.into_iter().map(|(name, value)| (name.to_owned(), value)))
 }

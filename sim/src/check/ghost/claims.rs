@@ -50,11 +50,17 @@ impl Ghost {
                 ensure!(end <= last, "S9", "node {n} sends up to {end}, but its log ends at {last}");
                 self.term_is_durable(slot, message)
             }
+            Body::Conflict { .. }
+            | Body::Heartbeat { .. }
+            | Body::HeartbeatReply { .. }
+            | Body::Commit { .. }
+            | Body::ReadIndex { .. }
+            | Body::ReadIndexReply { .. }
+            | Body::InstallSnapshot { .. } => self.term_is_durable(slot, message),
             Body::TimeoutNow => {
                 self.term_is_durable(slot, message)?;
                 self.on_timeout_now(slot, to, message.term)
             }
-            _ => self.term_is_durable(slot, message),
         }
     }
 

@@ -209,7 +209,12 @@ pub(crate) fn ends(action: &Action, mut end: impl FnMut(u64, u64, String)) {
         Action::Resolve { tokens: Tokens { first, count }, outcome: how } => {
             end(first.0, *count, outcome(how));
         }
-        _ => {}
+        Action::Send { .. }
+        | Action::Write(_)
+        | Action::Restore(_)
+        | Action::SendSnapshot(_)
+        | Action::Load(_)
+        | Action::Event(_) => {}
     }
 }
 

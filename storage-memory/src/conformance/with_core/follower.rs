@@ -100,7 +100,10 @@ impl<'a> Follower<'a> {
                         let result = result.unwrap_or_else(|error| panic!("{load:?}: {error}"));
                         answers.push(Input::Loaded { id: load.id, result });
                     }
-                    _ => {}
+                    Action::Send { .. }
+                    | Action::SendSnapshot(_)
+                    | Action::Resolve { .. }
+                    | Action::Event(_) => {}
                 }
             }
             if !writes.is_empty() {
