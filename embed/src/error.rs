@@ -3,7 +3,7 @@
 use quorate_core::{Index, NodeId};
 use quorate_runtime_tokio::{self as runtime, ProposeError, ReadError, sessions::SessionError};
 
-use crate::{CodecError, members::MembershipError};
+use crate::{format::CodecError, members::MembershipError};
 
 /// A result with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;

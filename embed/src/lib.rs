@@ -103,54 +103,58 @@
 //! your own transport or store, use [`runtime`].
 #![cfg_attr(not(feature = "testing"), allow(rustdoc::broken_intra_doc_links))]
 
-#[cfg(feature = "node")]
-mod app;
+// Layers, from the top. A module imports only from modules in later groups; `.ci/layers` checks this.
 #[cfg(feature = "node")]
 pub mod backup;
 #[cfg(feature = "node")]
-mod builder;
-#[cfg(feature = "node")]
-pub mod cluster;
-#[cfg(feature = "node")]
 pub mod engine;
-#[cfg(feature = "node")]
-mod error;
-#[cfg(feature = "node")]
-mod guard;
-#[cfg(feature = "node")]
-mod health;
-#[cfg(feature = "node")]
-mod leader;
-pub mod members;
-#[cfg(feature = "node")]
-mod node;
-#[cfg(feature = "node")]
-mod replica;
-#[cfg(feature = "node")]
-mod replicate;
 // `Service` is not exported at the root: after `use quorate::*`, its methods would be ambiguous with those of `App`.
 #[cfg(feature = "node")]
 pub mod service;
 #[cfg(feature = "virtual-time")]
 #[doc(hidden)]
 pub mod simulation;
-#[cfg(feature = "node")]
-mod submit;
-#[cfg(feature = "node")]
-pub mod tables;
 #[cfg(feature = "testing")]
 pub mod testing;
 
 #[cfg(feature = "node")]
+mod builder;
+
+#[cfg(feature = "node")]
+mod node;
+
+#[cfg(feature = "node")]
+mod replica;
+#[cfg(feature = "node")]
+pub mod tables;
+
+#[cfg(feature = "node")]
+mod state;
+
+#[cfg(feature = "node")]
+pub mod cluster;
+
+#[cfg(feature = "node")]
+mod env;
+
+#[cfg(feature = "node")]
+mod error;
+
+pub mod members;
+
+#[cfg(feature = "node")]
+mod format;
+
+#[cfg(feature = "node")]
 pub use {
-    app::{App, CodecError, Machine, decode, encode, run::Typed},
     builder::{Builder, builder, open},
+    env::{Health, Role, Status},
     error::{Error, Result, Stopped},
-    health::{Health, Role, Status},
+    format::{CodecError, decode, encode},
     node::{MemberInfo, Node},
     quorate_core::{self as core, NodeId},
     quorate_runtime_tokio as runtime,
     quorate_transport_quic::{Credentials, Secret},
     replica::{Replica, ReplicaReply},
-    replicate::{Plain, Replicate},
+    state::{App, Machine, Plain, Replicate, Typed},
 };

@@ -6,18 +6,15 @@ use bytes::Bytes;
 use quorate_core::{Entry, StateError};
 use serde::{Serialize, de::DeserializeOwned};
 
-pub use crate::app::outlet::{Cause, Effect, Observer};
+pub use crate::state::sinks::{Cause, Effect, Observer};
 use crate::{
-    CodecError, Machine, Replica,
-    app::{Formats, outlet::Outlet},
-    cluster::environment::StateDir,
-    engine::DiskMachine,
-    replica::AppHooks,
-    service::{
-        Service,
+    env::StateDir,
+    format::{
+        CodecError, Formats,
         envelope::{Envelope, Stamp},
-        events::Publisher,
     },
+    replica::{AppHooks, Replica},
+    state::{DiskMachine, Machine, Service, events::Publisher, sinks::Outlet},
     tables::{Rows, TableService, Tables},
 };
 
@@ -79,5 +76,5 @@ pub fn check_snapshot<S: Service>(state: &S) -> Result<(), CodecError> {
 /// # Errors
 /// If it would be decoded as another command, or not at all.
 pub fn encode_command<T: Serialize + DeserializeOwned>(command: &T) -> Result<Bytes, CodecError> {
-    crate::app::encode_command(command, Formats::All)
+    crate::format::encode_command(command, Formats::All)
 }

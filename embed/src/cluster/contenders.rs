@@ -10,7 +10,7 @@ use super::{
     protocol::{Answer, Status, statuses},
     state::State,
 };
-use crate::Result;
+use crate::error::Result;
 
 /// Records what `answers` show. Returns why the node must not serve, if it has a contender.
 pub(super) async fn update(presence: &Presence, answers: &[Answer]) -> Result<Option<String>> {

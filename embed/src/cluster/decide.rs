@@ -12,7 +12,7 @@ use super::{
     protocol::{Answer, Status, statuses},
     state::State,
 };
-use crate::{Stopped, members::Record};
+use crate::{error::Stopped, members::Record};
 
 #[derive(PartialEq, Debug)]
 pub(super) enum Step {

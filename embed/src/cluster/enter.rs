@@ -13,7 +13,10 @@ use super::{
     protocol::{self, Answer, JOIN_TIMEOUT, Join, QUICK, Refusal, Request, Response, Status, Welcome},
     state::State,
 };
-use crate::{Error, Result, Stopped, members::Record};
+use crate::{
+    error::{Error, Result, Stopped},
+    members::Record,
+};
 
 /// The new contents of the node file, or the reason to try again.
 pub(super) type Attempt = Result<State, String>;

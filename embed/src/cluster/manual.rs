@@ -18,7 +18,7 @@ use super::{
     system::{self, STORE_CACHE},
 };
 use crate::{
-    Error, Result, Stopped,
+    error::{Error, Result, Stopped},
     members::{Expelled, NewStore, Options, Peers, Registry},
 };
 

@@ -21,7 +21,7 @@ use super::{
     system,
 };
 use crate::{
-    Error, Result, Stopped,
+    error::{Error, Result, Stopped},
     members::{
         Controllers, Options, PeerControl, Peers, Record, Registry,
         control::{

@@ -19,14 +19,12 @@
 //! | `survey` | Asks the other members for their clocks and commit indexes |
 //! | `wall_clock`, `reading` | Confirm the time with those clocks (decision 48) |
 //! | `protocol`, `state`, `address` | Messages, the node file, and peer addresses |
-//! | `environment`, `system`, `state_dir` | The network and disk as traits, and their real implementation |
+//! | `system` | The real network and disk |
 
 pub(crate) mod address;
 mod contenders;
 mod decide;
 mod enter;
-#[doc(hidden)]
-pub mod environment;
 pub(crate) mod manual;
 mod member;
 mod moved;
@@ -40,7 +38,6 @@ mod rival;
 mod sponsor;
 mod start;
 mod state;
-pub(crate) mod state_dir;
 mod survey;
 pub(crate) mod system;
 mod wall_clock;
@@ -51,9 +48,15 @@ use quorate_runtime_tokio::NodeConfig;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use crate::{Error, Health, Result, members::Record};
+use crate::{
+    env::Health,
+    error::{Error, Result},
+    members::Record,
+};
 use address::Address;
 
+#[doc(hidden)]
+pub use crate::env::environment;
 #[doc(hidden)]
 pub use manual::{FirstStart, Manual};
 pub use member::Member;

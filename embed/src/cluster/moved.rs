@@ -12,7 +12,10 @@ use super::{
     protocol::{Answer, statuses},
     state::State,
 };
-use crate::{Result, Stopped, members::Record};
+use crate::{
+    error::{Result, Stopped},
+    members::Record,
+};
 
 /// Returns whether the cluster last knew this directory at another address. Without a record of that, a node that
 /// lists peers assumes so.

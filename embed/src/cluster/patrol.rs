@@ -19,7 +19,7 @@ use super::{
     state::State,
 };
 use crate::{
-    Stopped,
+    error::Stopped,
     members::{
         Controllers, Link, PeerControl, Record, Registry,
         control::{leader, view::View},

@@ -15,14 +15,17 @@ use tracing::warn;
 use super::{
     Settings,
     address::Address,
-    environment::Environment,
     moved,
     protocol::{self, Answer, Caller, Join, Refusal, Request, ResponseFrame, Standing, Welcome},
     reading::Reading,
     respond::respond,
     state::{State, Unreadable},
 };
-use crate::{Error, Result, members::Record};
+use crate::{
+    env::Environment,
+    error::{Error, Result},
+    members::Record,
+};
 
 /// How long a [caller](Presence::callers) is remembered. It calls again every second.
 pub(super) const CALLER_LIFETIME: Duration = Duration::from_secs(5);

@@ -5,8 +5,8 @@ use std::{fmt::Display, sync::Arc, time::Duration};
 use prost::Message as _;
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{address::Address, environment::Network};
-use crate::members::Record;
+use super::address::Address;
+use crate::{env::Network, members::Record};
 
 /// The timeout for requests that a peer answers from memory.
 pub(super) const QUICK: Duration = Duration::from_secs(2);

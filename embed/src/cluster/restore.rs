@@ -15,7 +15,10 @@ use super::{
     presence::{Phase, Presence, Round},
     protocol::{Answer, statuses},
 };
-use crate::{Error, Result, backup::Verified};
+use crate::{
+    env::backup_file::Verified,
+    error::{Error, Result},
+};
 
 /// Checks that a node that has data descends from `backup`.
 pub(super) fn check_origin(presence: &Presence, backup: &Verified) -> Result<()> {

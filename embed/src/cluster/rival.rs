@@ -18,7 +18,10 @@ use super::{
     protocol::{Answer, Standing, Status, statuses},
     state::{Rival, State},
 };
-use crate::{Result, Stopped, members::Registry};
+use crate::{
+    error::{Result, Stopped},
+    members::Registry,
+};
 
 /// A peer to whose cluster this node must yield.
 pub(super) struct Defeat {

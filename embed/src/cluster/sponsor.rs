@@ -9,16 +9,18 @@ use tracing::info;
 
 use super::{
     address::Address,
-    environment::Network,
     presence::Sponsor,
     protocol::{self, Caller, JOIN_TIMEOUT, Join, Refusal, Request, Welcome},
 };
-use crate::members::{
-    Change, Kind, Link, MemberList, PeerControl, Record, Registry,
-    control::{
-        Client, leader,
-        view::{View, Views},
-        without_address,
+use crate::{
+    env::Network,
+    members::{
+        Change, Kind, Link, MemberList, PeerControl, Record, Registry,
+        control::{
+            Client, leader,
+            view::{View, Views},
+            without_address,
+        },
     },
 };
 

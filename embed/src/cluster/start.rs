@@ -11,15 +11,14 @@ use super::{
     Checkpoint, Member, Settings,
     address::Address,
     enter::enter,
-    environment::{Disk, Environment},
     moved, patrol,
     presence::{Phase, Presence},
     restore, rival,
     state::State,
 };
 use crate::{
-    Error, Result,
-    backup::Verified,
+    env::{Disk, Environment, backup_file::Verified},
+    error::{Error, Result},
     members::{PeerControl, Registry, addresses},
 };
 

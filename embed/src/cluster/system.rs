@@ -23,12 +23,16 @@ use tokio::{
 };
 use tracing::warn;
 
-use super::{
-    address::Address,
-    environment::{Clock, Disk, Environment, Handler, Network, Random, StateDir},
-    state_dir::{self, Subdirectory},
+use super::address::Address;
+use crate::{
+    env::{
+        Clock, Disk, Environment, Handler, Network, Random, StateDir,
+        state_dir::{self, Subdirectory},
+    },
+    error::{Error, Result},
+    members::PeerControl,
+    state::disk::dir::has_state,
 };
-use crate::{Error, Result, engine::has_state, members::PeerControl};
 
 const NODE_FILE: &str = "quorate.node";
 

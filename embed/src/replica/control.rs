@@ -11,7 +11,10 @@ use quorate_transport_quic::ClusterId;
 use tracing::info;
 
 use super::{Release, Replica, release::RESET_PROTOCOL};
-use crate::{CodecError, Stopped, service::envelope::Envelope};
+use crate::{
+    error::Stopped,
+    format::{CodecError, envelope::Envelope},
+};
 
 /// No session command, and no command of an `App`, starts with this byte.
 pub(super) const CONTROL: u8 = 0xfd;

@@ -5,7 +5,6 @@
 
 mod checkpoint;
 mod control;
-mod monitor;
 mod release;
 pub(crate) mod snapshot;
 
@@ -21,17 +20,15 @@ use tokio::time::Instant;
 use tracing::error;
 
 use crate::{
-    CodecError, Error, Machine, Stopped,
-    app::{Formats, has_arbitrary_hash},
     cluster::Checkpoint,
-    engine::{DiskMachine, Engine},
+    error::{Error, Stopped},
+    format::{CodecError, Formats, envelope::Envelope},
     members::{MemberList, MembershipError, Receipt, Registry, Update},
-    service::{Service, envelope::Envelope},
+    state::{DiskMachine, Engine, Machine, Monitor, Service, memory::snapshot::has_arbitrary_hash},
 };
 use control::Recorded;
 
 pub(crate) use control::{Control, Due, InitialPiece};
-pub(crate) use monitor::Monitor;
 pub(crate) use release::{MAX_APP_VERSION, PROTOCOL, Release};
 
 /// No session command or reply starts with this byte.

@@ -51,7 +51,10 @@ impl Release {
 mod tests {
     use super::*;
     use crate::members::{Record, Registry};
-    use crate::{Machine, Replica, app::Nothing};
+    use crate::{
+        replica::Replica,
+        state::{Machine, Nothing},
+    };
 
     fn list(versions: &[u32]) -> MemberList {
         let members = versions.iter().map(|version| Record { version: *version, ..Record::default() });

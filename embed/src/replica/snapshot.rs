@@ -8,7 +8,7 @@ use prost::Message;
 use quorate_core::{Frozen, Sink, SnapshotInfo, Source, StateError, StateMachine};
 
 use super::{PROTOCOL, Replica, control::Recorded};
-use crate::{Stopped, members::MemberList};
+use crate::{error::Stopped, members::MemberList};
 
 /// The first bytes of the snapshots and backups of a [`Node`](crate::Node).
 pub(crate) const MAGIC: &[u8; 4] = b"QREP";

@@ -13,8 +13,8 @@ use super::{
     view::Layer,
 };
 use crate::{
-    cluster::environment::StateDir,
-    engine::{Damaged, Rejected},
+    env::StateDir,
+    state::{Damaged, disk::dir::Rejected},
 };
 
 pub(super) const FILE: &str = "tables";

@@ -92,7 +92,11 @@ use std::{convert::Infallible, fmt, marker::PhantomData, sync::Arc};
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{Builder, Node, app::outlet::Observer, engine::OnDisk, service::Context};
+use crate::{
+    builder::Builder,
+    node::Node,
+    state::{Context, OnDisk, sinks::Observer},
+};
 
 pub use key::{AsKey, Key, Prefix};
 #[doc(hidden)]

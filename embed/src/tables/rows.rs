@@ -24,9 +24,8 @@ use super::{
     view::{Layer, Raw},
 };
 use crate::{
-    cluster::environment::StateDir,
-    engine::{Damaged, Engine, Export},
-    service::Context,
+    env::StateDir,
+    state::{Context, Damaged, Engine, Export},
 };
 
 const EXPORT: &[u8; 5] = b"QTBL\x01";

@@ -4,9 +4,8 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use super::{Rows, Table, TableApp, Tx, View};
 use crate::{
-    cluster::{environment::StateDir, state_dir::Subdirectory},
-    engine::Engine as _,
-    service::Context,
+    env::{StateDir, state_dir::Subdirectory},
+    state::{Context, Engine as _},
 };
 
 type Key = (u8, i8);

@@ -18,12 +18,12 @@ use super::{
     view::{Layer, Raw, describe},
 };
 use crate::{
-    CodecError,
-    app::{
+    format::{
+        CodecError,
         hash::{self, mix_bytes},
         write_command,
     },
-    engine::Rejected,
+    state::disk::dir::Rejected,
 };
 
 /// The memory that a change takes besides its key and row.

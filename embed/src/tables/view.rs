@@ -17,7 +17,7 @@ use super::{
     key::{self, sealed::Decode as _},
     scan::RawScan,
 };
-use crate::{app::printable, engine::Rejected};
+use crate::{format::printable, state::disk::dir::Rejected};
 
 /// A stored key, or a row: its hash as 8 little-endian bytes, and its encoded value.
 pub(super) type Raw = Arc<[u8]>;
@@ -107,7 +107,7 @@ impl View {
     }
 
     pub(super) fn decode<V: DeserializeOwned>(&self, key: &[u8], row: &[u8]) -> Option<V> {
-        let decoded = crate::decode(row.get(size_of::<u64>()..).unwrap_or_default());
+        let decoded = crate::format::decode(row.get(size_of::<u64>()..).unwrap_or_default());
         self.check(decoded.map_err(|error| undecodable(key, &error)))
     }
 

@@ -46,7 +46,13 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{Builder, Error, Node, Replicate, Result, cluster::environment::Clock, service::Service};
+use crate::{
+    builder::Builder,
+    env::Clock,
+    error::{Error, Result},
+    node::Node,
+    state::{Replicate, Service},
+};
 use network::{Switch, address};
 
 /// How long a call waits for a quorum.
@@ -210,7 +216,8 @@ impl<S: Replicate> Cluster<S> {
 
     fn builder(&self, position: usize) -> Builder {
         let peers = (0..self.nodes.len()).map(address);
-        let mut builder = crate::builder(self.dir(position)).advertise(address(position)).peers(peers);
+        let mut builder =
+            crate::builder::builder(self.dir(position)).advertise(address(position)).peers(peers);
         builder.rig = Some((self.switch.port(position), self.clocks[position].clone()));
         builder
     }

@@ -12,7 +12,7 @@ use quorate_runtime_tokio::{BoxFuture, BoxStream, ForwardError, Inbound, MemoryN
 use quorate_transport_quic::PeerAddress;
 
 use crate::{
-    cluster::environment::{Handler, Network},
+    env::{Handler, Network},
     members::{Link, PeerControl},
 };
 

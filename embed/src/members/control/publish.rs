@@ -57,7 +57,11 @@ mod tests {
     use tokio::time::timeout;
 
     use super::{super::view::View, *};
-    use crate::{Machine, Replica, app::Nothing, members::RaftMembers, replica::PROTOCOL};
+    use crate::{
+        members::RaftMembers,
+        replica::{PROTOCOL, Replica},
+        state::{Machine, Nothing},
+    };
 
     #[tokio::test]
     async fn a_stale_view_that_matches_does_not_prevent_publication() {

@@ -1,0 +1,234 @@
+//! [`Health`]: a node's readiness and status, from before its start until after it has stopped.
+
+use std::{
+    fmt,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    time::Duration,
+};
+
+use quorate_core::{NodeId, RoleKind, StateMachine};
+use quorate_runtime_tokio::{Agreement, BoxFuture};
+use tokio::time::timeout;
+
+use crate::{error::Stopped, node::divergence::Guard};
+
+const SHUT_DOWN: &str = "the node was shut down";
+
+/// Reports on a node, also while its start waits. Get it from [`Builder::health`](crate::Builder::health), and give it
+/// to whatever answers your health checks. It is cheap to clone, and does not keep the node running.
+#[derive(Clone)]
+pub struct Health(Arc<Mutex<Shared>>);
+
+#[derive(Clone)]
+struct Shared {
+    stage: Stage,
+    /// `None` until Raft runs.
+    node: Option<Weak<dyn Probe>>,
+}
+
+#[derive(Clone)]
+enum Stage {
+    /// The start has not returned, for this reason.
+    Starting(String),
+    Started,
+    Failed(String),
+}
+
+/// What a node is doing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Role {
+    /// Its start has not returned yet.
+    Starting,
+    /// It follows a leader, or waits for one.
+    Follower,
+    /// It is trying to become the leader.
+    Candidate,
+    /// It leads.
+    Leader,
+    /// It has stopped, or its start has failed.
+    Stopped,
+}
+
+/// A summary of a node's condition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Status {
+    /// What the node is doing.
+    pub role: Role,
+    /// The leader, if the node knows one.
+    pub leader: Option<NodeId>,
+    /// The number of committed entries that the node has yet to apply, or `None` if no leader tells.
+    pub lag: Option<u64>,
+    /// The [version](crate::App#upgrades) of the node's state, or `None` until it has loaded one.
+    pub version: Option<u32>,
+    /// Whether the node's state differed from another member's at their last comparison, and no majority shared it.
+    pub is_diverged: bool,
+    /// How far the service's [time](crate::service::Context::now) is ahead of the nodes' clocks, in whole seconds.
+    /// Above a minute it is also a `problem`; see [`Node::reset_clock`](crate::Node::reset_clock). `None` while the
+    /// time is not confirmed, and for an application without a context.
+    pub clock_skew: Option<Duration>,
+    /// Why the node is starting or has stopped, or else what is wrong with its clock and its
+    /// [scheduled backups](crate::Builder::backups). The wording may change.
+    pub problem: Option<String>,
+    /// Whether a scheduled backup is late by more than its interval, and by at least 5 s.
+    pub is_backup_overdue: bool,
+}
+
+impl Status {
+    const fn without_node(role: Role, problem: String) -> Self {
+        Self {
+            role,
+            leader: None,
+            lag: None,
+            version: None,
+            is_diverged: false,
+            clock_skew: None,
+            problem: Some(problem),
+            is_backup_overdue: false,
+        }
+    }
+}
+
+/// A running node of any type.
+pub(crate) trait Probe: Send + Sync {
+    fn is_running(&self) -> bool;
+    fn is_ready(self: Arc<Self>) -> BoxFuture<bool>;
+    fn status(self: Arc<Self>) -> BoxFuture<Status>;
+}
+
+impl Health {
+    pub(crate) fn new() -> Self {
+        let stage = Stage::Starting("it has not been started".into());
+        Self(Arc::new(Mutex::new(Shared { stage, node: None })))
+    }
+
+    /// Returns whether the node has started and [is ready](crate::Node::is_ready).
+    pub async fn is_ready(&self) -> bool {
+        let Shared { stage, node } = self.lock().clone();
+        match (stage, node.and_then(|node| node.upgrade())) {
+            (Stage::Started, Some(node)) => node.is_ready().await,
+            _ => false,
+        }
+    }
+
+    /// Returns the node's [status](crate::Node::status).
+    pub async fn status(&self) -> Status {
+        let Shared { stage, node } = self.lock().clone();
+        match (stage, node.and_then(|node| node.upgrade())) {
+            (Stage::Started, Some(node)) => node.status().await,
+            (Stage::Started, None) => Status::without_node(Role::Stopped, SHUT_DOWN.into()),
+            (Stage::Starting(why), Some(node)) => {
+                let status = node.status().await;
+                let why = match &status.problem {
+                    Some(cause) if status.leader.is_some() => format!("{why}; {cause}"),
+                    _ => why,
+                };
+                Status { role: Role::Starting, problem: Some(why), ..status }
+            }
+            (Stage::Starting(why), None) => Status::without_node(Role::Starting, why),
+            (Stage::Failed(why), _) => Status::without_node(Role::Stopped, why),
+        }
+    }
+
+    /// Records why the start has not returned.
+    pub(crate) fn waiting(&self, why: &str) {
+        self.lock().stage = Stage::Starting(why.to_owned());
+    }
+
+    pub(crate) fn attach(&self, node: Weak<dyn Probe>) {
+        self.lock().node = Some(node);
+    }
+
+    /// Returns the handle for a start. A clone of a builder must not take over that of a running node.
+    pub(crate) fn for_start(&self) -> Self {
+        let node = self.lock().node.as_ref().and_then(Weak::upgrade);
+        if node.is_some_and(|node| node.is_running()) { Self::new() } else { self.clone() }
+    }
+
+    /// Runs a start, and records its outcome, also if it is cancelled.
+    pub(crate) async fn track<T>(&self, start: impl Future<Output = crate::Result<T>>) -> crate::Result<T> {
+        struct Outcome<'a>(&'a Health, Stage);
+
+        impl Drop for Outcome<'_> {
+            fn drop(&mut self) {
+                self.0.lock().stage = self.1.clone();
+            }
+        }
+
+        *self.lock() = Shared { stage: Stage::Starting("it is opening its data".into()), node: None };
+        let mut outcome = Outcome(self, Stage::Failed("its start was cancelled".into()));
+        let result = start.await;
+        outcome.1 = result.as_ref().map_or_else(|error| Stage::Failed(error.to_string()), |_| Stage::Started);
+        result
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Shared> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Health").finish_non_exhaustive()
+    }
+}
+
+impl<M: StateMachine> Probe for Guard<M> {
+    fn is_running(&self) -> bool {
+        self.stop_reason().is_none()
+    }
+
+    fn is_ready(self: Arc<Self>) -> BoxFuture<bool> {
+        Box::pin(async move {
+            let read = timeout(self.policy.tick, self.raft.read(|_| ())).await;
+            let is_outvoted = self.outvoted_at(&self.agreement()).is_some();
+            read == Ok(Ok(())) && (!is_outvoted || self.has_arbitrary_hash().await)
+        })
+    }
+
+    fn status(self: Arc<Self>) -> BoxFuture<Status> {
+        Box::pin(async move {
+            let version = Some(self.monitor.version());
+            if let Some(reason) = self.stop_reason() {
+                let is_diverged = matches!(reason, Stopped::Diverged { .. });
+                return Status {
+                    version,
+                    is_diverged,
+                    ..Status::without_node(Role::Stopped, reason.to_string())
+                };
+            }
+            let progress = *self.raft.progress().borrow();
+            let leader = progress.leadership.leader;
+            let commit = match leader {
+                Some(leader) if leader == self.raft.id() => Some(progress.commit),
+                // A follower's own commit index ends with its log, however far behind that is.
+                Some(leader) => {
+                    timeout(self.policy.tick / 2, self.survey.commit_of(leader)).await.ok().flatten()
+                }
+                None => None,
+            };
+            let applied = self.raft.progress().borrow().applied;
+            let Agreement { confirmed, disputed, .. } = self.agreement();
+            let is_comparable = self.monitor.comparable_since().is_some_and(|since| disputed >= since);
+            let is_diverged = is_comparable && disputed > confirmed && !self.has_arbitrary_hash().await;
+            let backups = self.backups.borrow().clone();
+            let problems = self.clock_problem().into_iter().chain(backups.problem());
+
+            Status {
+                role: match progress.leadership.role {
+                    RoleKind::Follower => Role::Follower,
+                    RoleKind::PreCandidate | RoleKind::Candidate => Role::Candidate,
+                    RoleKind::Leader => Role::Leader,
+                },
+                leader,
+                lag: commit.map(|commit| commit.0.saturating_sub(applied.0)),
+                version,
+                is_diverged,
+                clock_skew: self.clock_skew(),
+                problem: problems.reduce(|first, second| format!("{first}; {second}")),
+                is_backup_overdue: backups.is_overdue(),
+            }
+        })
+    }
+}

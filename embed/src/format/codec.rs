@@ -1,0 +1,299 @@
+//! The format of commands, replies and snapshots: a version byte, then the value with field and variant names.
+//!
+//! Version 1 is MessagePack. Version 2 is the [tagged](super::tagged) format, used only for a value that version 1
+//! would change.
+//!
+//! Types that have two representations, such as `IpAddr`, use the human-readable one. serde expects that one
+//! when it decodes flattened fields and tagged enums, whatever the format says.
+
+use std::{
+    borrow::Cow,
+    fmt::Display,
+    io::{ErrorKind, Read, Write},
+    mem::discriminant,
+};
+
+use bytes::Bytes;
+use rmp_serde::decode::Error as DecodeError;
+use serde::{Deserialize as _, Serialize, de::DeserializeOwned};
+
+use super::{
+    fingerprint::{Fingerprint, difference},
+    tagged,
+    walk::type_path,
+};
+
+const MESSAGE_PACK: u8 = 1;
+const TAGGED: u8 = 2;
+
+/// Starts the text that takes the place of a reply that could not be encoded.
+const FAILURE: u8 = 0xfc;
+
+/// Starts the text that takes the place of the reply to a command that had no effect.
+const REFUSAL: u8 = 0xf8;
+
+/// Most commands fit into this many bytes without a reallocation.
+const COMMAND_CAPACITY: usize = 512;
+
+const EXTRA_BYTES: &str = "there are extra bytes after the value";
+
+/// An error message is cut to this many characters, because it can quote the data.
+const MESSAGE_CHARS: usize = 500;
+
+/// An error from encoding or decoding a command, a reply or a state.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum CodecError {
+    /// The value cannot be serialized, or would be decoded as another value.
+    #[error("cannot encode the value: {0}")]
+    Encode(String),
+    /// The data starts with this unknown version.
+    #[error("unknown format version {0} (known versions: {MESSAGE_PACK} and {TAGGED})")]
+    UnknownVersion(u8),
+    /// The data is not a value of the expected type.
+    #[error("invalid data: {0}")]
+    Decode(String),
+}
+
+/// Encodes a command or reply of an [`App`](crate::App).
+///
+/// # Errors
+/// If the value's `Serialize` implementation fails, or the value is [too deep](crate::App#encoding).
+pub fn encode<T: Serialize>(value: &T) -> Result<Bytes, CodecError> {
+    let mut bytes = Vec::with_capacity(64);
+    write(value, Formats::All, &mut bytes)?;
+    Ok(bytes.into())
+}
+
+/// Decodes a command or reply of an [`App`](crate::App).
+///
+/// # Errors
+/// If the format version is unknown, `bytes` is not exactly one value of type `T`, or it stands for a reply that
+/// could not be encoded.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    match bytes.split_first() {
+        Some((&FAILURE, why)) => Err(CodecError::Encode(printable(String::from_utf8_lossy(why)))),
+        Some((&MESSAGE_PACK, body)) => decode_message_pack(body),
+        _ => read(bytes),
+    }
+}
+
+/// Decodes from a slice, which unlike a reader needs no buffer for each string.
+fn decode_message_pack<T: DeserializeOwned>(body: &[u8]) -> Result<T, CodecError> {
+    let mut deserializer = rmp_serde::Deserializer::from_read_ref(body).with_human_readable();
+    let value = T::deserialize(&mut deserializer).map_err(invalid_message_pack)?;
+    // The deserializer does not tell its position, but only at the end does it fail to read a marker.
+    match bool::deserialize(&mut deserializer) {
+        Err(DecodeError::InvalidMarkerRead(_)) => Ok(value),
+        _ => Err(invalid(EXTRA_BYTES)),
+    }
+}
+
+/// The formats that every member of the cluster can read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Formats {
+    /// A member runs the first release of this crate.
+    First,
+    All,
+}
+
+/// The value that an encoding decodes as, which is equal to the original.
+pub(crate) struct Decoded<T> {
+    pub(crate) copy: T,
+    /// A list of the copy has another order. So does a `HashMap` that is converted to a `Vec` for serialization.
+    pub(crate) is_reordered: bool,
+}
+
+/// Encodes a command, and checks that it decodes as an equal value.
+pub(crate) fn encode_command<T: Serialize + DeserializeOwned>(
+    command: &T,
+    formats: Formats,
+) -> Result<Bytes, CodecError> {
+    let mut bytes = Vec::with_capacity(COMMAND_CAPACITY);
+    // The first release decodes from a reader.
+    let decode = |bytes: &[u8]| if formats == Formats::First { read(bytes) } else { decode(bytes) };
+    round_trip(command, formats, &mut bytes, decode)?;
+    Ok(bytes.into())
+}
+
+/// Like [`encode_command`], for a command that no node of the first release will read. Replaces what `out` holds.
+pub(crate) fn write_command<T: Serialize + DeserializeOwned>(
+    command: &T,
+    out: &mut Vec<u8>,
+) -> Result<(), CodecError> {
+    out.clear();
+    round_trip(command, Formats::All, out, decode).map(drop)
+}
+
+/// Appends the encoding of `value` to `out`, and checks that `decode` gives an equal value. That must be the function
+/// that decodes it later, because a `Deserialize` that borrows works with [`decode`] and fails with [`read`].
+pub(crate) fn round_trip<T: Serialize + DeserializeOwned>(
+    value: &T,
+    formats: Formats,
+    out: &mut Vec<u8>,
+    decode: impl Fn(&[u8]) -> Result<T, CodecError>,
+) -> Result<Decoded<T>, CodecError> {
+    let (fingerprint, version) = inspect(value, formats)?;
+    let start = out.len();
+    let mut attempt = |version| {
+        out.truncate(start);
+        write_as(version, value, &mut *out)?;
+        let bytes = &out[start..];
+        compare(value, fingerprint, decode(bytes).map_err(|error| locate::<T>(bytes, error))?)
+    };
+    match attempt(version) {
+        // A field with its own `deserialize_with` can expect `Some(None)` as MessagePack writes it.
+        Err(error) if version == TAGGED => attempt(MESSAGE_PACK).or(Err(error)),
+        result => result,
+    }
+}
+
+/// Checks that `copy` equals `value`, which has this fingerprint.
+fn compare<T: Serialize>(value: &T, fingerprint: Fingerprint, copy: T) -> Result<Decoded<T>, CodecError> {
+    let is_reordered = Fingerprint::of(&copy).ok() != Some(fingerprint);
+    let has_same_items =
+        || Fingerprint::ignoring_order(value).ok() == Fingerprint::ignoring_order(&copy).ok();
+    if is_same_variant(value, &copy) && (!is_reordered || has_same_items()) {
+        return Ok(Decoded { copy, is_reordered });
+    }
+    Err(altered(value, &copy))
+}
+
+/// Returns the error for a `value` that was decoded as `copy`.
+pub(crate) fn altered<T: Serialize>(value: &T, copy: &T) -> CodecError {
+    unencodable(format!(
+        "{} would be decoded as another value; check its serde attributes, such as `untagged`, `default` and \
+         `skip_deserializing`",
+        subject(&difference(value, copy))
+    ))
+}
+
+/// Appends a reply to `out`, or else the reason why it would not reach the caller unchanged.
+pub(crate) fn write_reply<T: Serialize + DeserializeOwned>(reply: &T, out: &mut Vec<u8>) {
+    let start = out.len();
+    let why = match round_trip(reply, Formats::All, out, decode) {
+        Ok(_) => return,
+        Err(CodecError::Encode(why) | CodecError::Decode(why)) => why,
+        Err(error) => error.to_string(),
+    };
+    out.truncate(start);
+    write_failure(&why, out);
+}
+
+/// Appends what takes the place of a reply.
+pub(crate) fn write_failure(why: &str, out: &mut Vec<u8>) {
+    out.push(FAILURE);
+    out.extend_from_slice(why.as_bytes());
+}
+
+/// Appends the reply to a command that had no effect, because it wrote a value that cannot be encoded.
+pub(crate) fn write_refusal(why: &str, out: &mut Vec<u8>) {
+    out.push(REFUSAL);
+    out.extend_from_slice(why.as_bytes());
+}
+
+/// Returns the reason, if `reply` is from [`write_refusal`].
+pub(crate) fn refusal_in(reply: &[u8]) -> Option<CodecError> {
+    reply.strip_prefix(&[REFUSAL]).map(|why| unencodable(String::from_utf8_lossy(why)))
+}
+
+/// serde does not show which variant of an untagged enum it serializes, but the outermost one can be seen.
+fn is_same_variant<T>(a: &T, b: &T) -> bool {
+    discriminant(a) == discriminant(b) || type_path::<T>() == type_path::<Cow<'_, str>>()
+}
+
+/// Adds the path of the field at fault to the error from decoding `bytes`. Tracking it every time would be slow.
+#[cold]
+fn locate<T: DeserializeOwned>(bytes: &[u8], error: CodecError) -> CodecError {
+    let (CodecError::Decode(why), Some((&version, mut body))) = (&error, bytes.split_first()) else {
+        return error;
+    };
+    let path = if version == TAGGED {
+        let tracked = serde_path_to_error::deserialize::<_, T>(&mut tagged::Reader::new(&mut body));
+        tracked.err().map(|error| error.path().to_string())
+    } else {
+        let mut deserializer = rmp_serde::Deserializer::new(body).with_human_readable();
+        let tracked = serde_path_to_error::deserialize::<_, T>(&mut deserializer);
+        tracked.err().map(|error| error.path().to_string())
+    };
+    let subject = subject(path.as_deref().unwrap_or_default().trim_start_matches('.'));
+    CodecError::Decode(printable(format!(
+        "{subject} cannot be decoded again: {why}; check its serde attributes: a skipped field needs `default`"
+    )))
+}
+
+fn subject(path: &str) -> String {
+    if path.is_empty() { "it".to_owned() } else { format!("`{path}`") }
+}
+
+pub(crate) fn write<T: Serialize>(value: &T, formats: Formats, out: impl Write) -> Result<(), CodecError> {
+    write_as(inspect(value, formats)?.1, value, out)
+}
+
+/// Returns the fingerprint of `value` and the version that it needs. Checks its depth, which MessagePack does not.
+fn inspect<T: Serialize>(value: &T, formats: Formats) -> Result<(Fingerprint, u8), CodecError> {
+    let fingerprint = Fingerprint::of(value).map_err(unencodable)?;
+    match (fingerprint.has_empty_some, formats) {
+        (false, _) => Ok((fingerprint, MESSAGE_PACK)),
+        (true, Formats::All) => Ok((fingerprint, TAGGED)),
+        (true, Formats::First) => Err(unencodable(
+            "it contains `Some(None)`, `Some(())` or an optional JSON `null`, which a member with an older \
+             release of quorate cannot read; upgrade every member first",
+        )),
+    }
+}
+
+fn write_as<T: Serialize>(version: u8, value: &T, mut out: impl Write) -> Result<(), CodecError> {
+    out.write_all(&[version]).map_err(unencodable)?;
+    if version == TAGGED {
+        return tagged::write(value, &mut out).map_err(unencodable);
+    }
+    let mut serializer = rmp_serde::Serializer::new(out).with_struct_map().with_human_readable();
+    value.serialize(&mut serializer).map_err(unencodable)
+}
+
+pub(crate) fn read<T: DeserializeOwned>(mut input: impl Read) -> Result<T, CodecError> {
+    let value = match next_byte(&mut input)? {
+        Some(MESSAGE_PACK) => {
+            let mut deserializer = rmp_serde::Deserializer::new(&mut input).with_human_readable();
+            T::deserialize(&mut deserializer).map_err(invalid_message_pack)?
+        }
+        Some(TAGGED) => T::deserialize(&mut tagged::Reader::new(&mut input)).map_err(invalid)?,
+        Some(version) => return Err(CodecError::UnknownVersion(version)),
+        None => return Err(invalid("it is empty")),
+    };
+    match next_byte(&mut input)? {
+        None => Ok(value),
+        Some(_) => Err(invalid(EXTRA_BYTES)),
+    }
+}
+
+fn next_byte(input: &mut impl Read) -> Result<Option<u8>, CodecError> {
+    let mut byte = [0];
+    let read = input.read(&mut byte).map_err(invalid)?;
+    Ok((read == 1).then_some(byte[0]))
+}
+
+fn invalid_message_pack(error: DecodeError) -> CodecError {
+    match error {
+        DecodeError::InvalidMarkerRead(error) | DecodeError::InvalidDataRead(error)
+            if error.kind() == ErrorKind::UnexpectedEof =>
+        {
+            invalid("it is truncated")
+        }
+        error => invalid(error),
+    }
+}
+
+fn invalid(why: impl Display) -> CodecError {
+    CodecError::Decode(printable(why))
+}
+
+fn unencodable(why: impl Display) -> CodecError {
+    CodecError::Encode(printable(why))
+}
+
+pub(crate) fn printable(message: impl Display) -> String {
+    let replace = |c: char| if c.is_control() { '\u{fffd}' } else { c };
+    message.to_string().chars().take(MESSAGE_CHARS).map(replace).collect()
+}

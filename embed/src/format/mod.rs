@@ -1,0 +1,21 @@
+//! The bytes that go into the log and into snapshots, and the hashes of values. Nothing here does I/O.
+//!
+//! | Module | Job |
+//! | --- | --- |
+//! | `codec`, `tagged` | Encode a serde value, and check that it decodes as itself |
+//! | `hash`, `fingerprint`, `walk` | Hash and compare serde values |
+//! | `batch` | Joins several commands, or their replies |
+//! | `envelope` | Carries the time, a seed and a fence through the log |
+//! | `stream` | Adapts a snapshot's source and sink to `std::io` |
+
+pub(crate) mod batch;
+pub(crate) mod codec;
+pub(crate) mod envelope;
+pub(crate) mod fingerprint;
+pub(crate) mod hash;
+pub(crate) mod stream;
+mod tagged;
+mod walk;
+
+pub use codec::{CodecError, decode, encode};
+pub(crate) use codec::{Formats, encode_command, printable, refusal_in, write_command};

@@ -1,0 +1,199 @@
+//! [`Recovery`]: turns a surviving node into a cluster of its own.
+
+use std::{fmt, path::PathBuf};
+
+use bytes::Bytes;
+use quorate_core::{
+    EntryKind, Load, LoadId, Loaded, LogId, LogReader as _, Membership, NodeId, Run, SnapshotInfo,
+};
+use quorate_storage_redb::{self as storage, Forced, GroupInspection, Identity, Inspector, RedbStore};
+use quorate_transport_quic::ClusterId;
+
+use crate::{
+    cluster::system::SystemRandom,
+    env::{Random as _, backup_file::is_application},
+    error::{Error, Result},
+    replica::{Control, is_own_entry},
+    state::disk::dir::has_state,
+};
+
+/// Makes a stopped node the only voter of a new cluster, after a majority of the members is **lost for good**. If they
+/// can come back, start them instead: that loses nothing.
+///
+/// - Acknowledged writes that this node never received are **lost**. Choose the survivor with the highest
+///   [`last_entry`](Recovery::last_entry).
+/// - Writes in its log that were never acknowledged may take effect.
+/// - **Delete the data of all other nodes.** If a majority of them came back, they would serve on their own.
+/// - It cannot be undone, so copy the directory first.
+///
+/// Afterwards start the node as usual, and then the others with empty directories. Recovery is not a setting of the
+/// [`Builder`](crate::Builder), because it must never run twice by accident. The command `quorate recover` does the
+/// same, also for a directory of the `quorate` server.
+///
+/// ```no_run
+/// let recovery = quorate::backup::Recovery::inspect("data")?;
+/// println!("{recovery}"); // Ask the operator to confirm.
+/// recovery.force_single()?;
+/// # Ok::<(), quorate::Error>(())
+/// ```
+#[derive(Debug)]
+#[must_use = "nothing changes before `force_single` is called"]
+pub struct Recovery {
+    dir: PathBuf,
+    node: NodeId,
+    cluster: u64,
+    formerly: Option<u128>,
+    membership: Membership,
+    last: LogId,
+    is_application: bool,
+}
+
+impl Recovery {
+    /// Reads and verifies the data in `dir`, without changing it. Blocks meanwhile.
+    ///
+    /// # Errors
+    /// If a node runs on the directory, its data is missing or damaged, or it is already its cluster's only member.
+    pub fn inspect(dir: impl Into<PathBuf>) -> Result<Self> {
+        let dir = dir.into();
+        let at = |why: &dyn fmt::Display| Error::Backup(format!("{}: {why}", dir.display()));
+        let inspector = Inspector::open(&dir).map_err(|error| at(&error))?;
+        let found = inspector.inspection();
+        if let Some(problem) = found.problem() {
+            return Err(Error::Backup(format!(
+                "{problem}: nothing was changed. Use another surviving node, or restore a backup"
+            )));
+        }
+        let Identity { cluster, node } = found.identity;
+        let group = found.groups.first().ok_or_else(|| at(&"the store has no Raft group"))?;
+        let cluster = u64::try_from(cluster)
+            .map_err(|_| at(&"the store's cluster id was not created by this program"))?;
+        let membership = group.membership().clone();
+        if membership.members() == [node] {
+            return Err(at(&format_args!(
+                "node {node} is already the only member of its cluster: just start it"
+            )));
+        }
+        let newest = group.snapshots.iter().rev().filter(|it| it.published).find_map(|it| it.info.as_ref());
+        if group.base != LogId::ZERO && newest.is_some_and(SnapshotInfo::is_marker) && !has_state(&dir) {
+            return Err(at(
+                &"the node's state on disk is missing or damaged, and its log is no longer complete: nothing \
+                was changed. Use another surviving node, or restore a backup",
+            ));
+        }
+        let is_application = holds_application(&inspector, group).map_err(|error| at(&error))?;
+        Ok(Self {
+            dir,
+            node,
+            cluster,
+            formerly: found.formerly,
+            membership,
+            last: group.last,
+            is_application,
+        })
+    }
+
+    /// Returns whether the data is that of a [`Node`](crate::Node), and not the server's.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_application(&self) -> bool {
+        self.is_application
+    }
+
+    /// Returns the end of the node's log. The survivor with the highest one has the most writes.
+    #[must_use]
+    pub const fn last_entry(&self) -> LogId {
+        self.last
+    }
+
+    /// Gives the node a new cluster id, which isolates it from the old members, and removes them. Its log records the
+    /// recovery. Blocks meanwhile.
+    ///
+    /// # Errors
+    /// [`Error::Unknown`] if the recovery may be incomplete: repeat it. After any other error, such as for a directory
+    /// of the server, nothing was changed.
+    pub fn force_single(self) -> Result<()> {
+        if !self.is_application {
+            return Err(Error::Backup(format!(
+                "{} holds no data of an application. For a server's directory, run `quorate recover`",
+                self.dir.display()
+            )));
+        }
+        self.force_single_with(|_| Vec::new()).map(drop)
+    }
+
+    /// Like [`Recovery::force_single`], for any data. `record` returns the log entry, unless it is an application's.
+    #[doc(hidden)]
+    pub fn force_single_with(&self, mut record: impl FnMut(&Forced) -> Vec<u8>) -> Result<Forced> {
+        let own = Bytes::from(Control::Recovered(self.cluster));
+        let record = |forced: &Forced| if self.is_application { own.to_vec() } else { record(forced) };
+        let dir = self.dir.display();
+        let before = Identity { cluster: self.cluster.into(), node: self.node };
+        let is_unchanged = || RedbStore::identity_in(&self.dir).is_ok_and(|now| now == Some(before));
+        if !is_unchanged() {
+            return Err(Error::Backup(format!("{dir} is in use, or has changed since it was inspected")));
+        }
+        let forced = RedbStore::force_single(&self.dir, SystemRandom.next().max(1).into(), record);
+        let forced = forced.map_err(|error| {
+            if is_unchanged() {
+                return Error::Backup(format!("{dir}: {error}"));
+            }
+            Error::Unknown(format!("{dir}: {error}; the recovery may be incomplete: run the command again"))
+        })?;
+        forced.into_iter().next().ok_or_else(|| Error::Backup(format!("{dir}: the store had no Raft group")))
+    }
+}
+
+/// Looks at a snapshot, or else at the start of the log, where every node has announced itself.
+fn holds_application(inspector: &Inspector, group: &GroupInspection) -> Result<bool, storage::Error> {
+    if let Some(snapshot) = group.snapshots.iter().find(|snapshot| snapshot.published) {
+        let reader = inspector.snapshot(group.group, snapshot.last)?;
+        return Ok(reader.is_some_and(|mut reader| is_application(&mut reader)));
+    }
+    let Some(log) = inspector.reader().filter(|_| group.entries > 0) else { return Ok(false) };
+    let (first, last) = (group.base.index.next(), group.last.index);
+    let load = Load { id: LoadId::default(), first, last, max_bytes: 16 << 20 };
+    let Loaded::Entries(runs) = log.load(group.group, &load)? else { return Ok(false) };
+    let mut entries = runs.iter().flat_map(Run::entries);
+    Ok(entries.any(|entry| entry.kind == EntryKind::Command && is_own_entry(&entry.payload)))
+}
+
+/// Describes the node, and warns of what the recovery loses, in several lines.
+impl fmt::Display for Recovery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { node, cluster, formerly, membership, last, .. } = self;
+        let list = |ids: &[NodeId]| ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        write!(f, "node {node} of cluster {}", ClusterId(*cluster))?;
+        for (role, ids) in [
+            ("voters", membership.voters()),
+            ("outgoing voters", membership.outgoing()),
+            ("learners", membership.learners()),
+            ("joining", membership.joining()),
+        ] {
+            if !ids.is_empty() {
+                write!(f, ", {role} {}", list(ids))?;
+            }
+        }
+        writeln!(f)?;
+        writeln!(f, "Its log ends with index {} of term {}.", last.index, last.term)?;
+        if let Some(formerly) = formerly {
+            writeln!(
+                f,
+                "It previously belonged to cluster {formerly:016x}: a recovery was already started or completed."
+            )?;
+        }
+        if !membership.is_voter(*node) {
+            writeln!(f, "It is not a voter: a voter's log may be newer.")?;
+        }
+        let mut others = membership.members();
+        others.retain(|id| id != node);
+        let others = list(&others);
+        writeln!(
+            f,
+            "WARNING: later writes acknowledged by node {others} are lost; unacknowledged writes may be committed."
+        )?;
+        write!(
+            f,
+            "WARNING: node {others} must be destroyed: stop it permanently and delete its data. This can't be undone."
+        )
+    }
+}

@@ -1,0 +1,106 @@
+//! [`Node::while_leader`]: a task that runs on the leader alone.
+
+use std::{fmt::Display, future::pending};
+
+use bytes::Bytes;
+use quorate_core::Term;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use super::{Node, divergence::Guard};
+use crate::{error::Stopped, format::Formats, state::Typed};
+
+impl<S: Typed> Node<S> {
+    /// Runs `task` each time that this node becomes the leader, and cancels it when that leadership ends. Returns once
+    /// the node has stopped. Call it on every node, usually in `tokio::spawn`.
+    ///
+    /// The task gets a **fenced** handle. Its proposals, and those of its clones, are applied only if this leadership
+    /// appended them, and otherwise fail with [`Error::Deposed`](crate::Error::Deposed). So when a task starts, the
+    /// state has all that earlier ones will ever write. Fence other systems yourself: a deposed leader's task can run
+    /// for a moment beside its successor.
+    ///
+    /// If the task returns an error, that is logged, and it starts again after an election timeout. If it returns
+    /// `Ok`, it runs again in this node's next leadership.
+    ///
+    /// ```
+    /// # #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
+    /// # struct Counter(u64);
+    /// # impl quorate::App for Counter {
+    /// #     type Command = u64;
+    /// #     type Reply = u64;
+    /// #     fn apply(&mut self, amount: u64) -> u64 { self.0 += amount; self.0 }
+    /// # }
+    /// async fn count_seconds(leader: quorate::Node<Counter>) -> quorate::Result<()> {
+    ///     loop {
+    ///         leader.propose(1).await?;
+    ///         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    ///     }
+    /// }
+    ///
+    /// # fn example(node: quorate::Node<Counter>) {
+    /// tokio::spawn(node.while_leader(count_seconds));
+    /// # }
+    /// ```
+    ///
+    /// The returned future holds a handle, so stop the node with [`Node::shutdown`]. No task starts while a member runs
+    /// the first release of this crate, which cannot check a fence.
+    pub fn while_leader<T, F, E>(&self, mut task: T) -> impl Future<Output = Stopped> + use<S, T, F, E>
+    where
+        T: FnMut(Self) -> F,
+        F: Future<Output = Result<(), E>>,
+        E: Display,
+    {
+        let node = self.clone();
+        async move {
+            loop {
+                let term = node.guard().term_as_leader();
+                tokio::select! {
+                    biased;
+                    stopped = node.stopped() => return stopped,
+                    () = node.until_term_as_leader_is_not(term) => {}
+                    () = node.lead(term, &mut task) => {}
+                }
+            }
+        }
+    }
+
+    async fn until_term_as_leader_is_not(&self, term: Option<Term>) {
+        loop {
+            let changed = self.raft().leader_changed();
+            if self.guard().term_as_leader() != term {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Runs `task` until it succeeds, if this node leads. Never returns.
+    async fn lead<F, E>(&self, term: Option<Term>, task: &mut impl FnMut(Self) -> F)
+    where
+        F: Future<Output = Result<(), E>>,
+        E: Display,
+    {
+        let Some(term) = term else { return pending().await };
+        loop {
+            if self.has_settled(term).await {
+                match task(self.fenced(term)).await {
+                    Ok(()) => break,
+                    Err(error) => {
+                        warn!(node = %self.id(), %error, "the leader's task failed, and will start again");
+                    }
+                }
+            }
+            sleep(self.guard().policy.tick).await;
+        }
+        pending::<()>().await;
+    }
+
+    /// Returns `true` once all that earlier tasks have proposed is applied, or never will be.
+    async fn has_settled(&self, term: Term) -> bool {
+        let Guard { monitor, submitter, .. } = self.guard();
+        let deadline = Instant::now() + submitter.limits().timeout;
+        // A read would not wait for a command of this term that has yet to be committed.
+        monitor.formats() == Formats::All
+            && submitter.submit_fenced(Bytes::new(), term, deadline).await.is_ok()
+    }
+}

@@ -1,0 +1,76 @@
+//! Reports and corrects a replicated clock that is ahead of the nodes' clocks (decision 48).
+
+use std::time::Duration;
+
+use quorate_core::StateMachine;
+use tokio::time::{Instant, timeout_at};
+
+use super::divergence::Guard;
+use crate::{
+    cluster::CLOCK_TOLERANCE,
+    error::{Error, Result},
+    replica::{Control, Replica},
+};
+
+impl<M: StateMachine> Guard<M> {
+    /// Implements [`Status::clock_skew`](crate::Status::clock_skew).
+    pub(crate) fn clock_skew(&self) -> Option<Duration> {
+        let confirmed = self.submitter.sealer().clock.now(None)?;
+        let skew = self.monitor.stopwatch.replicated_time().saturating_sub(confirmed);
+        Some(Duration::from_secs(skew.as_secs()))
+    }
+
+    /// Describes a condition of the clock that may need an operator.
+    pub(crate) fn clock_problem(&self) -> Option<String> {
+        let sealer = self.submitter.sealer();
+        match self.clock_skew() {
+            None if sealer.needs_time() => Some(format!("commands wait, because {}", sealer.clock.problem())),
+            Some(skew) if skew > CLOCK_TOLERANCE => Some(format!(
+                "the service's time is {} s ahead of the nodes' clocks. If those are right, call `Node::reset_clock`",
+                skew.as_secs()
+            )),
+            None | Some(_) => {
+                let error = sealer.clock.own_error().filter(|error| *error > CLOCK_TOLERANCE)?;
+                Some(format!(
+                    "this node's clock differs from its peers' by {} s, and is ignored",
+                    error.as_secs()
+                ))
+            }
+        }
+    }
+
+    /// Implements [`Node::reset_clock`](crate::Node::reset_clock).
+    pub(crate) async fn reset_clock(&self) -> Result<()> {
+        let sealer = self.submitter.sealer();
+        let began = Instant::now();
+        let deadline = began + self.submitter.limits().timeout;
+        let too_old = || {
+            Error::Refused(
+                "the clock was not reset: every member must have started with quorate 0.1.3 or later. Upgrade or \
+                 remove the others"
+                    .into(),
+            )
+        };
+
+        if !sealer.uses_context {
+            return Err(Error::Refused("this application has no `Context`, and so no clock to reset".into()));
+        }
+        if !self.raft.read(Replica::can_reset_clock).await? {
+            return Err(too_old());
+        }
+        let (resets_before, _) = self.monitor.stopwatch.resets();
+
+        // The operator may have corrected the clocks a moment ago, so no earlier survey counts.
+        if timeout_at(deadline, sealer.clock.until_confirmed(Some(began))).await.is_err() {
+            return Err(Error::Unavailable(sealer.clock.problem()));
+        }
+        self.submitter.submit_alone(Control::ResetClock(()).into(), deadline).await?;
+
+        // The replicas ignore the entry if an older member has joined meanwhile.
+        let applied = self.raft.read_stale(|_| ()).await;
+        applied
+            .map_err(|error| Error::Unknown(format!("it is unknown whether the clock was reset: {error}")))?;
+        let (resets, _) = self.monitor.stopwatch.resets();
+        if resets > resets_before { Ok(()) } else { Err(too_old()) }
+    }
+}

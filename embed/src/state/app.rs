@@ -1,0 +1,259 @@
+//! [`App`]: a replicated state that needs no time, timers or events.
+
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::format::hash;
+
+/// A replicated state and the commands that change it: a [`Service`](crate::service::Service) that needs no time,
+/// timers or events.
+///
+/// The rules on this page apply to both. The encoding of commands and replies, snapshots and divergence checks all come
+/// from serde.
+///
+/// ```
+/// use std::collections::BTreeMap;
+///
+/// use serde::{Deserialize, Serialize};
+///
+/// #[derive(Clone, Default, Serialize, Deserialize)]
+/// struct Bank {
+///     balances: BTreeMap<String, u64>,
+/// }
+///
+/// #[derive(Serialize, Deserialize)]
+/// enum Command {
+///     Deposit(String, u64),
+/// }
+///
+/// impl quorate::App for Bank {
+///     type Command = Command;
+///     type Reply = u64;
+///
+///     fn apply(&mut self, Command::Deposit(account, amount): Command) -> u64 {
+///         let balance = self.balances.entry(account).or_default();
+///         *balance = balance.saturating_add(amount);
+///         *balance
+///     }
+/// }
+/// ```
+///
+/// A struct with named fields and an enum of commands leave room for [upgrades](#upgrades).
+///
+/// # Determinism
+///
+/// Every replica applies the same commands and must reach the same state and replies. [`apply`](App::apply)
+/// must not depend on a clock, randomness, files, the environment or the iteration order of a `HashMap`: take
+/// such inputs from the command, or from a service's [`Context`](crate::service::Context).
+///
+/// Everything that `apply` reads must be serialized, because `#[serde(skip)]` fields are reset whenever the state is
+/// decoded.
+///
+/// Replicas compare [hashes](App::state_hash) of their states at every start and about every 10 s. A node that
+/// differs from an agreeing majority stops with [`Stopped::Diverged`](crate::Stopped::Diverged). It can give wrong
+/// answers until that comparison, and pass its state to a peer in a snapshot. If no majority agrees, running nodes
+/// log an error and go on, and a starting node waits.
+///
+/// # Upgrades
+///
+/// A node rebuilds its state from the log at every start, and runs beside older nodes during a rolling upgrade. A
+/// new release must therefore **behave like the previous one until [`migrate`](App::migrate) turns the change on**.
+///
+/// This second release of the bank above charges a fee and adds a command:
+///
+/// ```
+/// # use std::collections::BTreeMap;
+/// # use serde::{Deserialize, Serialize};
+/// # mod first {
+/// #     use super::*;
+/// #     #[derive(Clone, Default, Serialize, Deserialize)]
+/// #     pub struct Bank { balances: BTreeMap<String, u64> }
+/// #     #[derive(Serialize, Deserialize)]
+/// #     pub enum Command { Deposit(String, u64) }
+/// #     impl quorate::App for Bank {
+/// #         type Command = Command;
+/// #         type Reply = u64;
+/// #         fn apply(&mut self, Command::Deposit(account, amount): Command) -> u64 {
+/// #             let balance = self.balances.entry(account).or_default();
+/// #             *balance += amount;
+/// #             *balance
+/// #         }
+/// #     }
+/// # }
+/// #[derive(Clone, Default, Serialize, Deserialize)]
+/// struct Bank {
+///     balances: BTreeMap<String, u64>,
+///     /// New. While it is 0, deposits work as in version 1.
+///     #[serde(default)]
+///     fee: u64,
+/// }
+///
+/// #[derive(Serialize, Deserialize)]
+/// enum Command {
+///     Deposit(String, u64),
+///     /// New.
+///     Close(String),
+/// }
+///
+/// impl quorate::App for Bank {
+///     type Command = Command;
+///     type Reply = u64;
+///     const VERSION: u32 = 2;
+///
+///     fn migrate(&mut self, version: u32) {
+///         if version == 2 {
+///             self.fee = 1;
+///         }
+///     }
+///
+///     fn required_version(command: &Command) -> u32 {
+///         match command {
+///             Command::Deposit(..) => 1,
+///             Command::Close(_) => 2,
+///         }
+///     }
+///
+///     fn apply(&mut self, command: Command) -> u64 {
+///         match command {
+///             Command::Deposit(account, amount) => {
+///                 let balance = self.balances.entry(account).or_default();
+///                 *balance = balance.saturating_add(amount.saturating_sub(self.fee));
+///                 *balance
+///             }
+///             Command::Close(account) => self.balances.remove(&account).unwrap_or(0),
+///         }
+///     }
+/// }
+///
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let temp = tempfile::tempdir()?;
+/// # let dir = temp.path();
+/// # let node = quorate::open(dir, first::Bank::default()).await?;
+/// # node.propose(first::Command::Deposit("ada".into(), 10)).await?;
+/// # node.shutdown().await;
+/// // The first release deposited 10 without a fee, and the replay agrees.
+/// let node = quorate::open(dir, Bank::default()).await?;
+/// assert_eq!(node.version(), 2);
+/// assert_eq!(node.propose(Command::Deposit("ada".into(), 10)).await?, 19);
+/// # node.shutdown().await;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// Restart the nodes with the new release, one at a time. [`Node::members`](crate::Node::members) shows what each
+/// runs.
+///
+/// | When | What happens |
+/// | --- | --- |
+/// | A member still runs version 1, or has never started | The state stays at version 1, and `Close` fails with [`Error::NeedsVersion`](crate::Error::NeedsVersion). Any node can be rolled back |
+/// | The last member starts with version 2, or was removed 10 s ago | One log entry makes every replica call `migrate(2)` |
+/// | From then on | A release with version 1 cannot start ([`Stopped::Outdated`](crate::Stopped::Outdated)) or join |
+///
+/// A new cluster also begins at version 1 and runs every migration at once, so it ends up like an upgraded one.
+///
+/// - Data is stored with field and variant names. You can reorder them, but rename one only with
+///   `#[serde(rename)]`.
+/// - A new field of the state needs `#[serde(default)]`, and must be zero, `false`, `None` or empty until `migrate`
+///   has run. To remove a field, empty it in `migrate`.
+/// - A command that uses a new variant or field needs [`required_version`](App::required_version). Without it, **all
+///   older nodes stop** at an unknown variant until they are upgraded, and diverge at an unknown field.
+/// - Keep the old behaviour and commands for as long as a log may hold entries from before the switch.
+///
+/// **A forgotten version is caught.** A node records its state's hash about once a second, in snapshots and at
+/// [`shutdown`](crate::Node::shutdown). If a start computes another one, it fails with
+/// [`Stopped::StateChanged`](crate::Stopped::StateChanged), and the previous release still works. This covers the
+/// commands between the last snapshot and the last hash. A change that only other commands reveal is found when the
+/// nodes compare their states, about ten seconds later; the minority then stops, whichever release it runs.
+///
+/// # Encoding
+///
+/// Every value is decoded again and compared with the original before it is used:
+///
+/// | If it would change, or cannot be decoded | Then |
+/// | --- | --- |
+/// | A command | `propose` fails with [`Error::Encode`](crate::Error::Encode), and nothing is applied |
+/// | A reply | The command is applied, and its caller gets [`Error::Reply`](crate::Error::Reply) |
+/// | The state | No snapshot is taken, so the log grows. The node goes on serving, and logs a warning |
+///
+/// Each message has the path of the field. The usual causes are `skip_serializing_if` without `default`, and
+/// variants of an untagged enum that overlap. Nested `Option`s and `serde_json::Value` work.
+///
+/// - A value can be **256 levels deep**. Each struct, collection, variant and `Some` is one level, and a variant
+///   with several or named fields is two.
+/// - serde cannot decode a 128-bit integer inside a flattened field, or inside an untagged or internally
+///   tagged enum.
+/// - The comparison sees what serde shows. It misses `#[serde(skip)]` fields, and a mix-up of two variants of a
+///   nested untagged enum whose fields have the same names and types. In commands and replies, it ignores order.
+///
+/// # Large states
+///
+/// Two operations take time proportional to the state, and commands and reads wait for both:
+///
+/// - Each snapshot starts with a `clone`, which lives until another thread has serialized it. To make it
+///   cheap, keep large values in an `Arc` (with serde's `rc` feature) and change them with `Arc::make_mut`,
+///   or use persistent collections. [Reading it back](crate::Builder::verify_snapshots) takes more memory.
+/// - Each hash covers the whole state. The timers above slow down, so that they spend at most 1% of the time on
+///   it, but there is also a hash every 10,000 entries. Override [`state_hash`](App::state_hash) to maintain it
+///   incrementally or to disable the checks.
+///
+/// [Tables](crate::tables) have neither cost.
+pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {
+    /// A request to change the state.
+    type Command: Serialize + DeserializeOwned;
+    /// The result that the proposer of a command receives.
+    type Reply: Serialize + DeserializeOwned;
+
+    /// The version of this release, from 1. Raise it whenever the same commands would lead to another state; see
+    /// [upgrades](App#upgrades).
+    const VERSION: u32 = 1;
+
+    /// Applies one command. Report an invalid command in the reply: a panic stops every replica.
+    fn apply(&mut self, command: Self::Command) -> Self::Reply;
+
+    /// Changes the state from version `version - 1` to `version`. Every replica calls it once for each version from
+    /// 2 on, between the same two commands. It must be deterministic, like `apply`. Does nothing by default.
+    fn migrate(&mut self, version: u32) {
+        let _ = version;
+    }
+
+    /// Returns the first version that understands `command`. Until the cluster has switched to that version,
+    /// proposing the command fails with [`Error::NeedsVersion`](crate::Error::NeedsVersion). The default is 1.
+    fn required_version(command: &Self::Command) -> u32 {
+        let _ = command;
+        1
+    }
+
+    /// Returns a hash that is recorded and compared to detect a changed state, or `None` to skip those checks. Like
+    /// `apply`, it must not change before a migration.
+    ///
+    /// The default hashes the serialized state, with the same result on every platform and Rust release.
+    ///
+    /// - Order counts in tuples, arrays, slices, `Vec`, `VecDeque` and `LinkedList`. It is ignored in maps,
+    ///   sets and all other collections. If you convert a `HashMap` to a `Vec` for serialization, sort it: a node
+    ///   that finds its own hash arbitrary logs that, and never stops because of it.
+    /// - A struct field that is zero, `false`, `None`, empty, or a struct or tuple of such values is ignored.
+    ///   Adding one therefore keeps the hash. Put a field with any other default, such as an enum variant, in an
+    ///   `Option`.
+    fn state_hash(&self) -> Option<u64> {
+        hash::of(self)
+    }
+
+    /// Returns whether every command takes at most a few tens of microseconds and never blocks.
+    ///
+    /// If so, small commands are applied on the task that also sends heartbeats, which saves waking a thread.
+    /// The default is `false`.
+    fn is_brief(&self) -> bool {
+        false
+    }
+}
+
+#[cfg(test)]
+#[derive(Clone, Serialize, serde::Deserialize)]
+pub(crate) struct Nothing;
+
+#[cfg(test)]
+impl App for Nothing {
+    type Command = ();
+    type Reply = ();
+    fn apply(&mut self, (): ()) {}
+}

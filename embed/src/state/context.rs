@@ -1,0 +1,174 @@
+//! [`Context`]: what a command can do besides changing the state.
+
+use std::{
+    fmt,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use quorate_core::{Index, LogId};
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::{replicate::Replicate, timeline::Timeline, timers::TimerId};
+use crate::format::{hash::scramble, write_command};
+
+/// The time, random numbers, timers and events of a [`Service`](super::Service). Every replica gets the same values.
+///
+/// To call `apply` in a unit test, pass `&mut Context::default()`. Its time is the Unix epoch, and its timers never
+/// fire.
+pub struct Context<S: Replicate> {
+    pub(crate) timeline: Timeline,
+    pub(crate) version: u32,
+    /// The events that have not been published yet.
+    pub(crate) events: Vec<S::Event>,
+    /// Why a command could not be scheduled.
+    pub(crate) failure: Option<String>,
+    index: Index,
+    /// The state of a SplitMix64 generator.
+    random: u64,
+    /// Reused for encoding scheduled commands.
+    buffer: Vec<u8>,
+    /// While a command may still be rolled back: the timers that it has set, and those that it has cancelled.
+    undo: Option<Vec<TimerChange>>,
+}
+
+/// A timer, and its command if it was cancelled.
+type TimerChange = (TimerId, Option<Arc<[u8]>>);
+
+impl<S: Replicate> Context<S> {
+    pub(crate) const fn new(timeline: Timeline, entry: LogId, seed: u64, version: u32) -> Self {
+        let random = seed ^ scramble(entry.index.0);
+        Self {
+            timeline,
+            version,
+            events: Vec::new(),
+            failure: None,
+            index: entry.index,
+            random,
+            buffer: Vec::new(),
+            undo: None,
+        }
+    }
+
+    /// Begins a step that [`Context::end`] can roll back.
+    pub(crate) fn begin(&mut self) {
+        self.undo = Some(Vec::new());
+    }
+
+    /// Ends the step. Unless it is kept, its timers and events are undone.
+    pub(crate) fn end(&mut self, is_kept: bool) {
+        let Some(undo) = self.undo.take().filter(|_| !is_kept) else { return };
+        for (id, cancelled) in undo.into_iter().rev() {
+            match cancelled {
+                Some(command) => self.timeline.set(id, &command),
+                None => drop(self.timeline.cancel(id)),
+            }
+        }
+        self.events.clear();
+        self.failure = None;
+    }
+
+    /// Returns the time at which the leader accepted the command. Only
+    /// [`Node::reset_clock`](crate::Node::reset_clock) makes it go back.
+    ///
+    /// It advances with the leader's monotonic clock, and catches up with the median of the nodes' wall clocks. Commands
+    /// and timers wait until another node has confirmed that time, so one wrong clock does not move it. A sole voter
+    /// that reaches no peer trusts its own.
+    #[must_use]
+    pub fn now(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + self.timeline.now()
+    }
+
+    /// Returns 64 random bits. They can be predicted from earlier ones, so **do not use them for secrets**.
+    pub const fn random(&mut self) -> u64 {
+        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        scramble(self.random)
+    }
+
+    /// Returns the index of the command's log entry. It never decreases, but several commands can share one.
+    #[must_use]
+    pub const fn index(&self) -> u64 {
+        self.index.0
+    }
+
+    /// Returns the [version](crate::App#upgrades) of the state.
+    #[must_use]
+    pub const fn version(&self) -> u32 {
+        self.version
+    }
+
+    /// Sends `event` to this replica's [subscribers](crate::Node::subscribe), once the command has returned.
+    pub fn emit(&mut self, event: S::Event) {
+        self.events.push(event);
+    }
+
+    /// Applies `command` exactly once after `delay`, and discards its reply. The timer survives failovers, restarts,
+    /// snapshots and backups.
+    ///
+    /// It **never fires early**: at least `delay` has passed since the current command was proposed, as measured by the
+    /// leaders' monotonic clocks. It is late by the time of a commit or two. Time also does not count if a new leader
+    /// was not running then, as when the whole cluster was down. Such a crash loses up to 10 s more, so a cluster
+    /// that crashes more often than that can postpone a timer indefinitely.
+    ///
+    /// Timers fire in the order of their due times, before the commands that follow. If more than 1,000 are due at
+    /// once, commands run in between. Pending timers are held in memory, and cost one log entry in 10 s while the
+    /// cluster is idle.
+    ///
+    /// If `command` cannot be [encoded](crate::App#encoding), the timer never fires, and the proposer of the current
+    /// command gets [`Error::Reply`](crate::Error::Reply). A timer or a migration has no proposer, so every replica
+    /// then stops until it runs a corrected release.
+    #[expect(clippy::needless_pass_by_value, reason = "as in `Node::propose`")]
+    pub fn schedule(&mut self, delay: Duration, command: S::Command) -> TimerId
+    where
+        S::Command: Serialize + DeserializeOwned,
+    {
+        let id = self.timeline.reserve(self.index, delay);
+        match write_command(&command, &mut self.buffer) {
+            Ok(()) => self.timeline.set(id, &self.buffer),
+            Err(error) => self.failure = Some(format!("a scheduled command was dropped: {error}")),
+        }
+        if let Some(undo) = &mut self.undo {
+            undo.push((id, None));
+        }
+        id
+    }
+
+    /// Cancels a timer. Returns `false` if it has already fired or been cancelled.
+    pub fn cancel(&mut self, timer: TimerId) -> bool {
+        let Some(command) = self.timeline.cancel(timer) else { return false };
+        if let Some(undo) = &mut self.undo {
+            undo.push((timer, Some(command)));
+        }
+        true
+    }
+}
+
+impl<S: Replicate> Default for Context<S> {
+    /// Returns a context at the release's own version.
+    fn default() -> Self {
+        Self::new(Timeline::NEW, LogId::ZERO, 0, S::RELEASE)
+    }
+}
+
+impl<S: Replicate> fmt::Debug for Context<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Context")
+            .field("now", &self.now())
+            .field("index", &self.index())
+            .field("version", &self.version)
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Nothing;
+
+    /// The first outputs of SplitMix64 for the seed 0.
+    #[test]
+    fn the_random_numbers_are_stable() {
+        let mut cx = Context::<Nothing>::default();
+        assert_eq!([cx.random(), cx.random()], [0xe220_a839_7b1d_cdaf, 0x6e78_9e6a_a1b9_65f4]);
+    }
+}

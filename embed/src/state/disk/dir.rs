@@ -1,0 +1,223 @@
+//! Opens an engine's directory, checks that it belongs to this node, and reports the engine's failures.
+
+use std::{any::Any, fs, path::Path, sync::Arc};
+
+use bytes::Bytes;
+use prost::Message as _;
+use quorate_core::{Index, LogId, NodeId, StateError, Term};
+use quorate_storage_redb::Identity;
+use tokio::sync::{Semaphore, oneshot};
+use tracing::{error, warn};
+
+use crate::{
+    cluster::Seat,
+    env::{StateDir, state_dir::STATE},
+    error::{Error, Result, Stopped},
+    state::{Damaged, Engine, Monitor, Timeline},
+};
+
+/// While this file exists, the others are known to be corrupt.
+pub(crate) const DAMAGED: &str = "quorate.damaged";
+
+/// This file exists from the creation of the database, or from an import, until the next checkpoint is durable.
+pub(crate) const UNFINISHED: &str = "quorate.unfinished";
+
+/// The data of a checkpoint is this byte, a [`Record`], and the CRC-32C of both as 4 little-endian bytes.
+const FORMAT: u8 = 1;
+
+/// Further detached reads wait, so that checkpoints find a free thread.
+const READERS: usize = 64;
+
+/// An error that is no fault of the database, and does not stop the node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Rejected {
+    #[error("{0}")]
+    Encode(String),
+    /// It stops a replica that applies a command, because another release may be able to decode the row.
+    #[error("{0}")]
+    Decode(String),
+    #[error("the read was interrupted, because the node has stopped or is restoring a snapshot")]
+    Closed,
+}
+
+#[derive(prost::Message)]
+struct Record {
+    #[prost(fixed64, tag = "1")]
+    cluster: u64,
+    #[prost(uint64, tag = "2")]
+    node: u64,
+    #[prost(uint64, tag = "3")]
+    term: u64,
+    #[prost(uint64, tag = "4")]
+    index: u64,
+    #[prost(bytes = "vec", tag = "5")]
+    timeline: Vec<u8>,
+    #[prost(bytes = "bytes", tag = "6")]
+    wrappers: Bytes,
+}
+
+/// What a checkpoint holds besides the application's state.
+pub(crate) struct Saved {
+    pub(super) at: LogId,
+    pub(super) timeline: Timeline,
+    pub(super) wrappers: Bytes,
+}
+
+/// An engine's directory and node.
+#[derive(Debug)]
+pub(super) struct Home {
+    pub(super) dir: Arc<dyn StateDir>,
+    pub(super) readers: Arc<Semaphore>,
+    owner: Identity,
+    monitor: Arc<Monitor>,
+}
+
+/// An open engine.
+pub(crate) struct Opened<E> {
+    pub(super) engine: E,
+    pub(super) home: Arc<Home>,
+    /// Whether the next checkpoint must remove [`UNFINISHED`].
+    pub(super) is_unfinished: bool,
+    /// Dropped after the engine.
+    pub(super) lock: Arc<dyn Any + Send + Sync>,
+}
+
+/// Returns whether the data directory `dir` has a state that is not known to be unusable.
+pub(crate) fn has_state(dir: &Path) -> bool {
+    let state = dir.join(STATE);
+    let has_files = fs::read_dir(&state).is_ok_and(|mut files| files.next().is_some());
+    has_files && !state.join(DAMAGED).exists() && !state.join(UNFINISHED).exists()
+}
+
+/// Opens the engine on another thread, and returns it with its last checkpoint.
+pub(crate) async fn open<E: Engine>(
+    seat: Seat,
+    monitor: Arc<Monitor>,
+    open: Arc<impl Fn(&Arc<dyn StateDir>) -> Result<E, StateError> + Send + Sync + 'static>,
+) -> Result<(Opened<E>, Saved)> {
+    let dir = seat.disk.state().ok_or_else(|| Error::Config("this disk cannot hold a state".into()))?;
+    let home = Home::new(dir.clone(), seat.identities.first().copied(), monitor);
+    let (sender, opened) = oneshot::channel();
+    dir.spawn(Box::new(move || drop(sender.send(home.open(&seat.identities, &*open)))));
+    let opened = opened.await.unwrap_or_else(|_| Err("opening it has panicked".into()));
+    opened.map_err(|error| Error::Start(format!("{}: {error}", dir.path().display())))
+}
+
+impl Home {
+    pub(super) fn new(dir: Arc<dyn StateDir>, owner: Option<Identity>, monitor: Arc<Monitor>) -> Arc<Self> {
+        Arc::new(Self {
+            dir,
+            readers: Arc::new(Semaphore::new(READERS)),
+            owner: owner.unwrap_or(Identity { cluster: 0, node: NodeId(0) }),
+            monitor,
+        })
+    }
+
+    pub(super) fn open<E: Engine>(
+        self: Arc<Self>,
+        identities: &[Identity],
+        open: &impl Fn(&Arc<dyn StateDir>) -> Result<E, StateError>,
+    ) -> Result<(Opened<E>, Saved), StateError> {
+        let attempt = || {
+            let lock: Arc<dyn Any + Send + Sync> = self.dir.lock()?.into();
+            let files = self.dir.list()?;
+            if files.iter().any(|name| name == UNFINISHED) {
+                self.dir.discard(false)?;
+                return Ok(None);
+            }
+            if files.iter().any(|name| name == DAMAGED) {
+                return Err(Damaged("the node has stopped because of that".into()).into());
+            }
+            let is_unfinished = files.is_empty();
+            if is_unfinished {
+                self.dir.open(UNFINISHED)?;
+            }
+            let engine = open(&self.dir)?;
+            let saved = match engine.checkpoint_data()? {
+                Some(data) => decode(&data, identities)?,
+                None if !is_unfinished => {
+                    return Err(Damaged("it has files, but no checkpoint".into()).into());
+                }
+                None => Saved { at: LogId::ZERO, timeline: Timeline::NEW, wrappers: Bytes::new() },
+            };
+            Ok::<_, StateError>(Some((Opened { engine, home: self.clone(), is_unfinished, lock }, saved)))
+        };
+        match attempt() {
+            Ok(Some(opened)) => return Ok(opened),
+            Ok(None) => {}
+            Err(error) if error.is::<Damaged>() => {
+                self.dir.discard(true)?;
+                let dir = self.dir.path().display();
+                warn!(
+                    "{dir} is damaged: {error}. It was moved to {dir}.damaged; delete that once the node runs again"
+                );
+            }
+            Err(error) => return Err(error),
+        }
+        attempt()?.ok_or_else(|| "it cannot be emptied".into())
+    }
+
+    /// Returns the data of a checkpoint.
+    pub(super) fn encode(
+        &self,
+        at: LogId,
+        timeline: &Timeline,
+        wrappers: Vec<u8>,
+    ) -> Result<Vec<u8>, StateError> {
+        let mut record = Record {
+            cluster: self.owner.cluster.try_into()?,
+            node: self.owner.node.0,
+            term: at.term.0,
+            index: at.index.0,
+            timeline: Vec::new(),
+            wrappers: wrappers.into(),
+        };
+        timeline.write(&mut record.timeline)?;
+        let mut data = vec![FORMAT];
+        record.encode(&mut data)?;
+        data.extend(crc32c::crc32c(&data).to_le_bytes());
+        Ok(data)
+    }
+
+    /// Stops the node because of `error`, and returns the reason.
+    pub(super) fn fail(&self, error: &StateError) -> Stopped {
+        let is_damaged = error.is::<Damaged>();
+        if is_damaged && let Err(error) = self.dir.open(DAMAGED) {
+            warn!(%error, "cannot mark the state as damaged");
+        }
+        let reason = Stopped::Engine {
+            dir: self.dir.path().display().to_string(),
+            why: error.to_string(),
+            is_damaged,
+        };
+        error!("{reason}");
+        self.monitor.fail(reason.clone());
+        self.monitor.must_stop.notify_one();
+        reason
+    }
+}
+
+fn decode(data: &[u8], identities: &[Identity]) -> Result<Saved, StateError> {
+    let checked =
+        data.split_last_chunk().filter(|(body, sum)| crc32c::crc32c(body) == u32::from_le_bytes(**sum));
+    let record = match checked.and_then(|(body, _)| body.split_first()) {
+        Some((&FORMAT, record)) => Record::decode(record)?,
+        Some((format, _)) => {
+            return Err(format!(
+                "its checkpoint has the unknown format {format}; run a newer release of quorate"
+            )
+            .into());
+        }
+        None => return Err(Damaged("the checksum of its checkpoint is wrong".into()).into()),
+    };
+    let owner = Identity { cluster: record.cluster.into(), node: NodeId(record.node) };
+    if !identities.contains(&owner) {
+        return Err(format!(
+            "it holds the state of another node ({owner}). Nothing was changed. Put this node's own state back, or \
+             move the directory away, and the node gets its state from a peer or a backup"
+        )
+        .into());
+    }
+    let at = LogId::new(Term(record.term), Index(record.index));
+    Ok(Saved { at, timeline: Timeline::read(&mut &record.timeline[..])?, wrappers: record.wrappers })
+}

@@ -1,0 +1,125 @@
+//! Applies log entries to a typed state, whether that is in memory or on disk.
+
+use std::{mem, ops::RangeInclusive};
+
+use bytes::Bytes;
+use quorate_core::{Entry, LogId};
+
+use super::{
+    context::Context,
+    events::Gap,
+    run::{Run, Steps},
+    sinks::{Outlet, Socket},
+    timeline::Timeline,
+};
+use crate::format::{
+    batch,
+    envelope::{DEPOSED, Envelope},
+};
+
+/// The bytes that are reserved for each reply.
+const REPLY_CAPACITY: usize = 32;
+
+/// Everything that a state machine keeps besides the application's own state.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Executor {
+    pub(crate) timeline: Timeline,
+    pub(crate) version: u32,
+    /// Why the replica must stop.
+    pub(crate) error: Option<String>,
+    socket: Socket,
+}
+
+impl Executor {
+    pub(crate) const NEW: Self =
+        Self { timeline: Timeline::NEW, version: 1, error: None, socket: Socket::EMPTY };
+
+    pub(crate) fn connect<S: Steps>(&mut self, outlet: Outlet<S>) {
+        self.socket = Socket::new(outlet);
+    }
+
+    /// Applies an entry. Its reply is complete only if `is_heard`.
+    pub(crate) fn execute<S: Steps>(
+        &mut self,
+        state: &mut S::Target,
+        entry: &Entry,
+        is_heard: bool,
+    ) -> Bytes {
+        let (envelope, contents) = Envelope::open(&entry.payload);
+        if envelope.is_some_and(|envelope| !envelope.admits(entry.id.term)) {
+            return Bytes::from_static(DEPOSED);
+        }
+        let is_tick = envelope.is_some() && contents.is_empty();
+        self.run::<S, _>(state, entry.id, envelope, |run| {
+            if is_tick { Bytes::new() } else { run_commands(run, contents, is_heard) }
+        })
+    }
+
+    /// Migrates to each of `versions`, in the log entry `entry`.
+    pub(crate) fn migrate<S: Steps>(
+        &mut self,
+        state: &mut S::Target,
+        entry: LogId,
+        envelope: Option<Envelope>,
+        versions: RangeInclusive<u32>,
+    ) {
+        self.run::<S, _>(state, entry, envelope, |run| versions.for_each(|version| run.migrate(version)));
+    }
+
+    pub(crate) fn reset_clock<S: Steps>(&mut self, entry: LogId, envelope: Envelope) {
+        self.timeline.reset_clock(entry, envelope);
+        if let Some(outlet) = self.socket.outlet::<S>() {
+            outlet.monitor.stopwatch.follow(&self.timeline, false);
+        }
+    }
+
+    /// Takes the timeline of a snapshot or a checkpoint, and tells the node.
+    pub(crate) fn restore<S: Steps>(&mut self, timeline: Timeline) {
+        self.timeline = timeline;
+        if let Some(outlet) = self.socket.outlet::<S>() {
+            outlet.monitor.stopwatch.follow(&self.timeline, false);
+            let _no_subscribers = outlet.events.send(Err(Gap::Snapshot));
+        }
+    }
+
+    /// Advances the clock, fires the timers that are due, and calls `steps`.
+    fn run<S: Steps, T>(
+        &mut self,
+        state: &mut S::Target,
+        entry: LogId,
+        envelope: Option<Envelope>,
+        steps: impl FnOnce(&mut Run<'_, S>) -> T,
+    ) -> T {
+        let timeline = mem::replace(&mut self.timeline, Timeline::NEW);
+        let seed = envelope.map_or(0, |envelope| envelope.seed);
+        let cx = Context::new(timeline, entry, seed, self.version);
+        let outlet = self.socket.outlet();
+        let mut run = Run { entry, steps: 0, state, cx, error: &mut self.error, outlet };
+        if let Some(envelope) = envelope {
+            run.cx.timeline.advance(entry, envelope);
+            run.fire_timers();
+        }
+        let result = steps(&mut run);
+        self.version = run.cx.version;
+        self.timeline = run.cx.timeline;
+        if let Some(outlet) = outlet {
+            outlet.monitor.stopwatch.follow(&self.timeline, run.steps == 0);
+        }
+        result
+    }
+}
+
+/// Applies a command or a batch.
+fn run_commands<S: Steps>(run: &mut Run<'_, S>, contents: &[u8], is_heard: bool) -> Bytes {
+    let Some(commands) = batch::split(contents) else {
+        let mut reply = Vec::with_capacity(REPLY_CAPACITY);
+        run.command(contents, is_heard.then_some(&mut reply));
+        return reply.into();
+    };
+    let mut replies = batch::Builder::with_capacity(REPLY_CAPACITY * commands.len());
+    for command in commands {
+        replies.push(|out| run.command(command, is_heard.then_some(out)));
+    }
+    // The proposers get an error for a reply that is too large to send.
+    replies.finish().unwrap_or_default()
+}

@@ -1,0 +1,84 @@
+//! What connects a [`Machine`](super::Machine) to the node that runs it. None of it is replicated.
+
+use std::{any::Any, fmt, panic::AssertUnwindSafe, sync::Arc};
+
+use quorate_core::LogId;
+
+use super::{events::Publisher, monitor::Monitor, replicate::Replicate};
+
+pub(crate) struct Outlet<S: Replicate> {
+    pub(crate) events: Publisher<S::Event>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) observer: Option<Arc<dyn Observer<S>>>,
+}
+
+/// Sees every step of one replica, for the simulator.
+pub trait Observer<S: Replicate>: Send + Sync {
+    /// Called before a step. The steps of each log entry are numbered from 0.
+    fn before(&self, entry: LogId, step: usize, cause: Cause<'_, S>);
+    /// Called after the step, unless it has panicked.
+    fn after(&self, effect: Effect<'_, S>);
+}
+
+/// Why a state changes.
+#[derive(Debug)]
+pub enum Cause<'a, S: Replicate> {
+    /// A client has proposed this command.
+    Command(&'a S::Command),
+    /// A timer with this command has fired.
+    Timer(&'a S::Command),
+    /// The state is migrated to this version.
+    Migration(u32),
+}
+
+/// The result of a step.
+#[expect(missing_debug_implementations, reason = "the state need not have one")]
+pub struct Effect<'a, S: Replicate> {
+    /// The new state.
+    pub state: &'a S::State,
+    /// Its hash.
+    pub hash: Option<u64>,
+    /// The reply, unless the step was a migration.
+    pub reply: Option<&'a S::Reply>,
+    /// The emitted events.
+    pub events: &'a [S::Event],
+    /// The hash of the pending timers.
+    pub timers: u64,
+    /// Why the step was refused, or could not schedule a command.
+    pub failure: Option<&'a str>,
+}
+
+/// Holds an [`Outlet`] without naming its type, so that a machine's traits depend on its state alone. A clone is empty.
+pub(super) struct Socket(Option<AssertUnwindSafe<Box<dyn Any + Send + Sync>>>);
+
+impl Socket {
+    pub(super) const EMPTY: Self = Self(None);
+
+    pub(super) fn new<S: Replicate>(outlet: Outlet<S>) -> Self {
+        Self(Some(AssertUnwindSafe(Box::new(outlet))))
+    }
+
+    pub(super) fn outlet<S: Replicate>(&self) -> Option<&Outlet<S>> {
+        self.0.as_ref()?.0.downcast_ref()
+    }
+}
+
+impl Clone for Socket {
+    fn clone(&self) -> Self {
+        Self::EMPTY
+    }
+}
+
+impl PartialEq for Socket {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Socket {}
+
+impl fmt::Debug for Socket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("..")
+    }
+}

@@ -1,0 +1,161 @@
+//! The leader's part of the clock: it stamps entries, and appends a tick when no command does that in time.
+
+use std::{
+    future::pending,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_core::{StateMachine, sessions::Command};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, sleep_until},
+};
+use tracing::debug;
+
+use super::{clock::Clock, timeline::Timeline};
+use crate::{
+    format::{
+        Formats,
+        envelope::{Envelope, Stamp},
+    },
+    node::divergence::Guard,
+};
+
+/// The longest time between two stamps while timers are pending. A crash of the whole cluster loses up to this much.
+const TICK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Relates the replicated clock to this process's monotonic one.
+#[derive(Debug)]
+pub(crate) struct Stopwatch {
+    origin: Instant,
+    state: Mutex<State>,
+    /// Notified when the next tick is due earlier than before.
+    earlier: Notify,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct State {
+    /// The clock after the last stamped entry, and when this replica applied that.
+    seen: Clock,
+    seen_at: Instant,
+    /// When this replica last applied a reset of the clock.
+    reset_at: Option<Instant>,
+    /// `None` if no timer is pending.
+    next_tick: Option<Instant>,
+    /// The number of applied ticks that fired no timer.
+    idle_ticks: u64,
+}
+
+impl Default for Stopwatch {
+    fn default() -> Self {
+        let origin = Instant::now();
+        let state =
+            State { seen: Clock::NEW, seen_at: origin, reset_at: None, next_tick: None, idle_ticks: 0 };
+        Self { origin, state: Mutex::new(state), earlier: Notify::new() }
+    }
+}
+
+impl Stopwatch {
+    /// Follows the timeline after an entry or a snapshot.
+    pub(crate) fn follow(&self, timeline: &Timeline, is_idle_tick: bool) {
+        let mut state = self.lock();
+        if state.seen.resets != timeline.clock().resets {
+            state.reset_at = Some(Instant::now());
+        }
+        if state.seen != timeline.clock() {
+            state.seen = timeline.clock();
+            state.seen_at = Instant::now();
+        }
+        state.idle_ticks += u64::from(is_idle_tick);
+        let before = state.next_tick;
+        state.next_tick = timeline.until_due().map(|wait| state.seen_at + wait.min(TICK_INTERVAL));
+        if state.next_tick.is_some_and(|next| before.is_none_or(|before| next < before)) {
+            self.earlier.notify_one();
+        }
+    }
+
+    /// Stamps a session command that has an envelope, and returns any other proposal as it is.
+    pub(crate) fn stamp(&self, proposal: Bytes) -> Bytes {
+        let Ok(Command::Apply { command, .. }) = Command::try_from(proposal.clone()) else { return proposal };
+        let (Some(envelope), contents) = Envelope::open(&command) else { return proposal };
+        let State { seen, seen_at, .. } = *self.lock();
+        let now = Instant::now();
+        let micros_since = |then| u64::try_from(now.duration_since(then).as_micros()).unwrap_or(u64::MAX);
+        let estimate = seen.elapsed.saturating_add(micros_since(seen_at));
+        let stamp = Stamp { reading: micros_since(self.origin), seen_term: seen.term, estimate };
+        let session_header = &proposal[..proposal.len() - command.len()];
+        Envelope { stamp, ..envelope }.seal_after(session_header, contents)
+    }
+
+    /// Returns how often the clock has been reset, and when this replica learned of the last time.
+    pub(crate) fn resets(&self) -> (u64, Option<Instant>) {
+        let state = self.lock();
+        (state.seen.resets, state.reset_at)
+    }
+
+    /// Estimates the replicated time since the Unix epoch, from the last entry that this replica has applied.
+    pub(crate) fn replicated_time(&self) -> Duration {
+        let state = self.lock();
+        Duration::from_micros(state.seen.now()) + state.seen_at.elapsed()
+    }
+
+    pub(crate) fn idle_ticks(&self) -> u64 {
+        self.lock().idle_ticks
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<M: StateMachine> Guard<M> {
+    /// Appends ticks while this node leads. Never returns.
+    pub(crate) async fn drive_timers(&self) {
+        loop {
+            let leader_changed = self.raft.leader_changed();
+            let is_leader = self.term_as_leader().is_some();
+            let next_tick = self.next_tick();
+            let until_due = async {
+                match next_tick {
+                    Some(next) if next <= Instant::now() => {}
+                    Some(next) => sleep_until(next).await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = leader_changed => {}
+                () = self.monitor.stopwatch.earlier.notified(), if is_leader => {}
+                () = until_due => {
+                    // A command may have advanced the clock meanwhile.
+                    if self.next_tick() == next_tick && !self.tick().await {
+                        sleep(self.policy.tick / 10).await;
+                    }
+                }
+            }
+        }
+    }
+
+    /// On a leader with pending timers, records the time since the last stamp, which a restart could lose.
+    pub(crate) async fn tick_before_shutdown(&self) {
+        if self.next_tick().is_some() {
+            self.tick().await;
+        }
+    }
+
+    /// Returns when this node must append a tick, if at all.
+    fn next_tick(&self) -> Option<Instant> {
+        self.monitor.stopwatch.lock().next_tick.filter(|_| self.term_as_leader().is_some())
+    }
+
+    /// Returns whether the tick was applied.
+    async fn tick(&self) -> bool {
+        if self.monitor.formats() == Formats::First {
+            return false;
+        }
+        let result = self.submitter.submit_tick(Instant::now() + self.policy.tick).await;
+        result.inspect_err(|error| debug!(node = %self.raft.id(), %error, "a tick failed")).is_ok()
+    }
+}

@@ -1,0 +1,208 @@
+//! The replicated state behind a [`Context`](super::Context): the clock and the timers.
+//!
+//! In a snapshot it is [`MARKER`], a [`Header`], and for each timer its due time and number as 8 little-endian bytes
+//! each, and its command. The header and each command are preceded by their length in the same form. A timeline that
+//! was never used takes no bytes.
+
+use std::{
+    io::{self, BufRead, Read, Write},
+    sync::Arc,
+    time::Duration,
+};
+
+use prost::Message as _;
+use quorate_core::{Index, LogId};
+
+use super::{
+    clock::Clock,
+    timers::{TimerId, Timers},
+};
+use crate::format::envelope::Envelope;
+
+/// No format version has this value.
+const MARKER: u8 = 0xf9;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Timeline {
+    clock: Clock,
+    timers: Timers,
+    /// How many timers have ever been scheduled.
+    scheduled: u64,
+}
+
+#[derive(prost::Message)]
+struct Header {
+    #[prost(message, required, tag = "1")]
+    clock: Clock,
+    #[prost(uint64, tag = "2")]
+    scheduled: u64,
+    #[prost(uint64, tag = "3")]
+    pending: u64,
+}
+
+impl Timeline {
+    pub(crate) const NEW: Self = Self { clock: Clock::NEW, timers: Timers::NONE, scheduled: 0 };
+
+    pub(crate) fn advance(&mut self, entry: LogId, envelope: Envelope) {
+        self.clock.advance(entry, envelope);
+    }
+
+    pub(crate) fn reset_clock(&mut self, entry: LogId, envelope: Envelope) {
+        self.clock.reset(entry, envelope);
+    }
+
+    /// Returns the time since the Unix epoch.
+    pub(super) const fn now(&self) -> Duration {
+        Duration::from_micros(self.clock.now())
+    }
+
+    pub(super) const fn clock(&self) -> Clock {
+        self.clock
+    }
+
+    /// Returns the id of a timer that `entry` schedules. Its command is set separately.
+    pub(super) fn reserve(&mut self, entry: Index, delay: Duration) -> TimerId {
+        if entry.0 != self.clock.index {
+            // The entry has no stamp, so it may be much later than the clock says.
+            self.clock.pause();
+        }
+        let delay = u64::try_from(delay.as_nanos().div_ceil(1000)).unwrap_or(u64::MAX);
+        let id = TimerId { due: self.clock.elapsed.saturating_add(delay), number: self.scheduled };
+        self.scheduled += 1;
+        id
+    }
+
+    pub(super) fn set(&mut self, id: TimerId, command: &[u8]) {
+        self.timers.insert(id, command.into());
+    }
+
+    pub(crate) fn cancel(&mut self, id: TimerId) -> Option<Arc<[u8]>> {
+        self.timers.remove(id)
+    }
+
+    /// Returns the first `limit` timers that are due.
+    pub(crate) fn due(&self, limit: usize) -> Vec<TimerId> {
+        let ids = self.timers.iter().map(|(id, _)| id);
+        ids.take_while(|id| id.due <= self.clock.elapsed).take(limit).collect()
+    }
+
+    /// Returns whether the entry with this envelope would fire a timer.
+    pub(crate) fn would_fire(&self, entry: LogId, envelope: Envelope) -> bool {
+        let mut clock = self.clock;
+        clock.advance(entry, envelope);
+        self.timers.first().is_some_and(|first| first.due <= clock.elapsed)
+    }
+
+    /// Returns the time from the last stamp until the first timer is due.
+    pub(super) fn until_due(&self) -> Option<Duration> {
+        self.timers.first().map(|first| Duration::from_micros(first.due.saturating_sub(self.clock.elapsed)))
+    }
+
+    /// Returns 0 if there are no timers. The clock depends on the log alone, so it cannot diverge.
+    pub(crate) const fn hash(&self) -> u64 {
+        self.timers.hash()
+    }
+
+    pub(crate) fn write(&self, out: &mut impl Write) -> io::Result<()> {
+        if self.clock == Clock::NEW && self.scheduled == 0 {
+            return Ok(());
+        }
+        let header =
+            Header { clock: self.clock, scheduled: self.scheduled, pending: self.timers.iter().len() as u64 };
+        out.write_all(&[MARKER])?;
+        write_bytes(&header.encode_to_vec(), out)?;
+        for (id, command) in self.timers.iter() {
+            out.write_all(&id.due.to_le_bytes())?;
+            out.write_all(&id.number.to_le_bytes())?;
+            write_bytes(command, out)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn read(input: &mut impl BufRead) -> io::Result<Self> {
+        if input.fill_buf()?.first() != Some(&MARKER) {
+            return Ok(Self::NEW);
+        }
+        input.consume(1);
+        let mut buffer = Vec::new();
+        let Header { clock, scheduled, pending } = Header::decode(read_bytes(input, &mut buffer)?)?;
+        let mut timeline = Self { clock, timers: Timers::NONE, scheduled };
+        for _ in 0..pending {
+            let id = TimerId { due: read_number(input)?, number: read_number(input)? };
+            timeline.set(id, read_bytes(input, &mut buffer)?);
+        }
+        Ok(timeline)
+    }
+}
+
+fn write_bytes(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
+    out.write_all(&(bytes.len() as u64).to_le_bytes())?;
+    out.write_all(bytes)
+}
+
+fn read_number(input: &mut impl Read) -> io::Result<u64> {
+    let mut bytes = [0; 8];
+    input.read_exact(&mut bytes)?;
+    Ok(u64::from_le_bytes(bytes))
+}
+
+/// Allocates only as much as the input holds, whatever a damaged length says.
+fn read_bytes<'a>(input: &mut impl Read, buffer: &'a mut Vec<u8>) -> io::Result<&'a [u8]> {
+    let length = read_number(input)?;
+    buffer.clear();
+    if input.take(length).read_to_end(buffer)? as u64 != length {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(buffer)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::Term;
+
+    use super::*;
+    use crate::format::envelope::Stamp;
+
+    #[test]
+    fn the_encoding_is_stable_and_truncation_is_detected() {
+        let mut timeline = Timeline::NEW;
+        let mut bytes = Vec::new();
+        timeline.write(&mut bytes).unwrap();
+        assert!(bytes.is_empty());
+
+        let stamped = |reading| Envelope {
+            wall: 2,
+            stamp: Stamp { reading, ..Stamp::default() },
+            ..Envelope::default()
+        };
+        timeline.advance(LogId::new(Term(4), Index(2)), stamped(4));
+        timeline.advance(LogId::new(Term(4), Index(3)), stamped(5));
+        let id = timeline.reserve(Index(3), Duration::from_nanos(7001));
+        timeline.set(id, b"ab");
+        timeline.write(&mut bytes).unwrap();
+        let expected =
+            b"\xf9\x10\0\0\0\0\0\0\0\x0a\x0a\x08\x01\x10\x02\x18\x03\x20\x04\x28\x05\x10\x01\x18\x01\
+            \x09\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0ab";
+        assert_eq!(bytes, expected);
+        assert_eq!(Timeline::read(&mut &bytes[..]).unwrap(), timeline);
+        assert!((1..bytes.len()).all(|length| Timeline::read(&mut &bytes[..length]).is_err()));
+    }
+
+    /// A node that still sees a member of the first release proposes such an entry.
+    #[test]
+    fn a_timer_from_an_entry_without_a_stamp_starts_at_the_next_stamp() {
+        let mut timeline = Timeline::NEW;
+        let due_at = |timeline: &mut Timeline, index, reading| {
+            let stamp = Stamp { reading, seen_term: 1, estimate: reading };
+            timeline.advance(LogId::new(Term(1), Index(index)), Envelope { stamp, ..Envelope::default() });
+            timeline.due(1).len()
+        };
+        due_at(&mut timeline, 1, 0);
+        let id = timeline.reserve(Index(2), Duration::from_micros(10));
+        timeline.set(id, b"");
+        assert_eq!(
+            [(3, 50), (4, 59), (5, 60)].map(|(index, at)| due_at(&mut timeline, index, at)),
+            [0, 0, 1]
+        );
+    }
+}

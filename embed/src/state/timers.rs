@@ -1,0 +1,59 @@
+//! The pending timers.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+
+use crate::format::hash::scramble;
+
+/// Identifies a timer, from [`Context::schedule`](super::Context::schedule). Keep it in the state to
+/// [cancel](super::Context::cancel) the timer later. Ids are never reused, and sort in the order of firing.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub struct TimerId {
+    /// The clock's elapsed time at which it fires.
+    pub(super) due: u64,
+    /// How many timers were scheduled before it.
+    pub(super) number: u64,
+}
+
+impl TimerId {
+    const fn hash(self) -> u64 {
+        scramble(self.due ^ scramble(self.number))
+    }
+}
+
+/// Encoded commands, in the order of firing.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Timers {
+    pending: BTreeMap<TimerId, Arc<[u8]>>,
+    /// The sum of the ids' hashes. The commands are left out, because equal ones can have different encodings.
+    hash: u64,
+}
+
+impl Timers {
+    pub(super) const NONE: Self = Self { pending: BTreeMap::new(), hash: 0 };
+
+    pub(super) fn insert(&mut self, id: TimerId, command: Arc<[u8]>) {
+        self.pending.insert(id, command);
+        self.hash = self.hash.wrapping_add(id.hash());
+    }
+
+    pub(super) fn remove(&mut self, id: TimerId) -> Option<Arc<[u8]>> {
+        let command = self.pending.remove(&id)?;
+        self.hash = self.hash.wrapping_sub(id.hash());
+        Some(command)
+    }
+
+    pub(super) fn first(&self) -> Option<TimerId> {
+        self.pending.first_key_value().map(|(id, _)| *id)
+    }
+
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (TimerId, &[u8])> {
+        self.pending.iter().map(|(id, command)| (*id, &**command))
+    }
+
+    /// Returns 0 if there are no timers.
+    pub(super) const fn hash(&self) -> u64 {
+        self.hash
+    }
+}
