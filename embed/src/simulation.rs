@@ -14,14 +14,14 @@ use crate::{
         envelope::{Envelope, Stamp},
     },
     replica::{AppHooks, Replica},
-    state::{DiskMachine, Machine, Service, events::Publisher, sinks::Outlet},
+    state::{DiskMachine, Machine, Service, events::Publisher, sinks::Sinks},
     tables::{Rows, TableService, Tables},
 };
 
 /// Returns a machine at `version` that belongs to no node, and reports to `observer`.
 pub fn machine<S: Service>(state: S, version: u32, observer: Arc<dyn Observer<S>>) -> Machine<S> {
-    let outlet = Outlet { events: Publisher::new(1), monitor: Arc::default(), observer: Some(observer) };
-    let mut machine = Machine::new(state).connected_to(outlet);
+    let sinks = Sinks { events: Publisher::new(1), monitor: Arc::default(), observer: Some(observer) };
+    let mut machine = Machine::new(state).connected_to(sinks);
     machine.executor.version = version;
     machine
 }
@@ -41,8 +41,8 @@ pub fn tables<S: TableService>(
     version: u32,
     observer: Arc<dyn Observer<Tables<S>>>,
 ) -> Result<DiskMachine<Rows<S>>, StateError> {
-    let outlet = Outlet { events: Publisher::new(1), monitor: Arc::default(), observer: Some(observer) };
-    let mut machine = DiskMachine::standalone(dir, &|dir| Rows::open(dir.clone(), 1 << 20), outlet)?;
+    let sinks = Sinks { events: Publisher::new(1), monitor: Arc::default(), observer: Some(observer) };
+    let mut machine = DiskMachine::standalone(dir, &|dir| Rows::open(dir.clone(), 1 << 20), sinks)?;
     machine.executor.version = version;
     Ok(machine)
 }

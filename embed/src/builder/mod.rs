@@ -13,8 +13,8 @@ use quorate_runtime_tokio::{self as runtime, NodeConfig, SnapshotLimits};
 use quorate_transport_quic::Credentials;
 
 use crate::{
-    cluster::{self, Member, Seat, Settings, address::Address, system},
-    env::{Clock, Environment, Health, Network},
+    cluster::{self, Member, Settings, address::Address, system},
+    env::{Clock, Environment, Health, MachineContext, Network},
     error::{Error, Result},
     format::envelope,
     members::Registry,
@@ -28,7 +28,7 @@ use crate::{
     state::{
         Machine, Monitor, Plain, Replicate, Service,
         events::Publisher,
-        sinks::{Observer, Outlet},
+        sinks::{Observer, Sinks},
     },
 };
 
@@ -332,9 +332,9 @@ impl Builder {
         machine.snapshots.enforce_hash = self.stop_on_divergence;
         let residence = Residence::Memory(machine.state_hash());
         let new = move |_, monitor: &Arc<Monitor>, events: &Publisher<A::Event>| {
-            let outlet =
-                Outlet { events: events.clone(), monitor: monitor.clone(), observer: observer.clone() };
-            ready(Ok((machine.clone().connected_to(outlet), Some(AppHooks::new()))))
+            let sinks =
+                Sinks { events: events.clone(), monitor: monitor.clone(), observer: observer.clone() };
+            ready(Ok((machine.clone().connected_to(sinks), Some(AppHooks::new()))))
         };
         self.start_tracked(Ok(residence), new).await
     }
@@ -390,7 +390,7 @@ impl Builder {
     pub(crate) async fn start_tracked<S: Replicate, F: Future<Output = Result<Parts<S>>>>(
         mut self,
         residence: Result<Residence>,
-        new: impl FnMut(Seat, &Arc<Monitor>, &Publisher<S::Event>) -> F,
+        new: impl FnMut(MachineContext, &Arc<Monitor>, &Publisher<S::Event>) -> F,
     ) -> Result<Node<S>> {
         const {
             assert!(
@@ -405,7 +405,7 @@ impl Builder {
     async fn start_node<S: Replicate, F: Future<Output = Result<Parts<S>>>>(
         mut self,
         residence: Result<Residence>,
-        new: impl FnMut(Seat, &Arc<Monitor>, &Publisher<S::Event>) -> F,
+        new: impl FnMut(MachineContext, &Arc<Monitor>, &Publisher<S::Event>) -> F,
     ) -> Result<Node<S>> {
         let residence = residence?;
         let limits = self.limits(S::TAKES_ENVELOPES).map_err(Error::Config)?;
@@ -444,12 +444,12 @@ impl Builder {
             let monitor = Arc::<Monitor>::default();
             // Only a service with a context has events.
             let events = Publisher::new(if S::TAKES_ENVELOPES { event_buffer } else { 1 });
-            let new = |seat: Seat| {
-                let (checkpoint, monitor) = (seat.checkpoint, monitor.clone());
-                let parts = new.lock().unwrap_or_else(PoisonError::into_inner)(seat, &monitor, &events);
+            let new = |context: MachineContext| {
+                let (recorded_hash, monitor) = (context.recorded_hash, monitor.clone());
+                let parts = new.lock().unwrap_or_else(PoisonError::into_inner)(context, &monitor, &events);
                 async move {
                     let (machine, app) = parts.await?;
-                    Ok(Replica::new(machine, app, monitor)?.expecting(checkpoint, stops))
+                    Ok(Replica::new(machine, app, monitor)?.expecting(recorded_hash, stops))
                 }
             };
             let tune = |builder: runtime::Builder<_>| {
@@ -493,7 +493,7 @@ impl Builder {
     async fn launch<M: Registry, F: Future<Output = Result<M>>>(
         self,
         version: u32,
-        new: impl FnMut(Seat) -> F,
+        new: impl FnMut(MachineContext) -> F,
         mut tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
     ) -> Result<Member<M>> {
         let settings = self.settings(version).map_err(Error::Config)?;

@@ -13,7 +13,7 @@ use tokio::{
 use tracing::warn;
 
 use super::{
-    Checkpoint, Survey,
+    Survey,
     address::Address,
     manual, patrol,
     presence::{Phase, Presence},
@@ -21,6 +21,7 @@ use super::{
     system,
 };
 use crate::{
+    env::RecordedHash,
     error::{Error, Result, Stopped},
     members::{
         Controllers, Options, PeerControl, Peers, Record, Registry,
@@ -265,11 +266,11 @@ impl<M: Registry> fmt::Debug for Member<M> {
 pub(crate) struct NodeFile(Arc<Presence>);
 
 impl NodeFile {
-    pub(crate) async fn update_checkpoint(
+    pub(crate) async fn update_recorded_hash(
         &self,
-        update: impl FnOnce(&mut Option<Checkpoint>),
+        update: impl FnOnce(&mut Option<RecordedHash>),
     ) -> io::Result<()> {
-        self.0.update(|state| update(&mut state.checkpoint)).await
+        self.0.update(|state| update(&mut state.recorded_hash)).await
     }
 }
 

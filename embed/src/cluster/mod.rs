@@ -63,8 +63,7 @@ pub use member::Member;
 pub(crate) use member::{NodeFile, REMINDER};
 pub(crate) use protocol::JOIN_TIMEOUT;
 pub(crate) use reading::CLOCK_TOLERANCE;
-pub(crate) use start::{Seat, start};
-pub(crate) use state::Checkpoint;
+pub(crate) use start::start;
 #[doc(hidden)]
 pub use survey::Survey;
 #[doc(hidden)]

@@ -8,7 +8,7 @@ use quorate_storage_redb::{self as storage, Identity, RedbStore};
 use tracing::warn;
 
 use super::{
-    Checkpoint, Member, Settings,
+    Member, Settings,
     address::Address,
     enter::enter,
     moved, patrol,
@@ -17,32 +17,21 @@ use super::{
     state::State,
 };
 use crate::{
-    env::{Disk, Environment, backup_file::Verified},
+    env::{Environment, MachineContext, backup_file::Verified},
     error::{Error, Result},
     members::{PeerControl, Registry, addresses},
 };
 
-/// Where a new state machine will run.
-pub(crate) struct Seat {
-    pub(crate) disk: Arc<dyn Disk>,
-    /// The store's identity, and those that it had before a recovery. Empty if the machine only tries a backup.
-    pub(crate) identities: Vec<Identity>,
-    /// What the node's previous run has recorded.
-    pub(crate) checkpoint: Option<Checkpoint>,
-}
-
-impl Seat {
-    fn of(presence: &Presence, store: Option<&RedbStore>) -> Self {
-        let identities = store.into_iter().flat_map(|store| {
-            let former =
-                store.former_clusters().iter().map(|&cluster| Identity { cluster, ..store.identity() });
-            [store.identity()].into_iter().chain(former)
-        });
-        Self {
-            disk: presence.environment.disk.clone(),
-            identities: identities.collect(),
-            checkpoint: store.and(presence.state().checkpoint),
-        }
+/// Returns the context of a state machine that will run on `store`. Without a store, it only tries a backup.
+fn machine_context(presence: &Presence, store: Option<&RedbStore>) -> MachineContext {
+    let identities = store.into_iter().flat_map(|store| {
+        let former = store.former_clusters().iter().map(|&cluster| Identity { cluster, ..store.identity() });
+        [store.identity()].into_iter().chain(former)
+    });
+    MachineContext {
+        disk: presence.environment.disk.clone(),
+        identities: identities.collect(),
+        recorded_hash: store.and(presence.state().recorded_hash),
     }
 }
 
@@ -98,7 +87,7 @@ impl Loss {
 pub(crate) async fn start<M: Registry, F: Future<Output = Result<M>>>(
     settings: Settings,
     environment: Environment,
-    new: impl FnMut(Seat) -> F,
+    new: impl FnMut(MachineContext) -> F,
     tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
 ) -> Result<Member<M>> {
     let presence = Presence::load(settings, environment).await?;
@@ -114,7 +103,7 @@ pub(crate) async fn start<M: Registry, F: Future<Output = Result<M>>>(
 
 async fn run<M: Registry, F: Future<Output = Result<M>>>(
     presence: &Arc<Presence>,
-    mut new: impl FnMut(Seat) -> F,
+    mut new: impl FnMut(MachineContext) -> F,
     mut tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
 ) -> Result<Member<M>> {
     let (dir, mut replaced) = (presence.environment.disk.describe(), false);
@@ -135,7 +124,7 @@ async fn run<M: Registry, F: Future<Output = Result<M>>>(
         match backup.take() {
             Some(backup) if !is_empty => restore::check_origin(presence, &backup)?,
             Some(backup) => {
-                let machine = new(Seat::of(presence, None)).await?;
+                let machine = new(machine_context(presence, None)).await?;
                 restore::restore_or_join(presence, &backup, machine).await?;
                 continue;
             }
@@ -157,8 +146,8 @@ async fn run<M: Registry, F: Future<Output = Result<M>>>(
                 presence.set_phase(Phase::Member(None));
                 moved::until_vacated(presence).await?;
                 let (builder, transport) = prepare(presence);
-                let seat = Seat::of(presence, Some(&store));
-                let machine = new(seat).await?;
+                let context = machine_context(presence, Some(&store));
+                let machine = new(context).await?;
                 match tune(builder.store(*store)).start(machine).await {
                     Ok(raft) => {
                         let Some(planned) = rival::settle(presence, &raft).await.transpose() else {

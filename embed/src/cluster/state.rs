@@ -7,7 +7,7 @@ use prost::Message as _;
 use quorate_core::NodeId;
 use quorate_storage_redb::Identity;
 
-use crate::members::Record;
+use crate::{env::RecordedHash, members::Record};
 
 const MAGIC: &[u8; 4] = b"QNOD";
 const VERSION: u8 = 1;
@@ -39,7 +39,7 @@ pub(super) struct State {
     #[prost(string, tag = "8")]
     pub(super) token_address: String,
     #[prost(message, optional, tag = "9")]
-    pub(super) checkpoint: Option<Checkpoint>,
+    pub(super) recorded_hash: Option<RecordedHash>,
     /// The ids and addresses of the unlisted members at the time that this directory changed its address. If it is a
     /// copy, the originals run there.
     #[prost(message, repeated, tag = "10")]
@@ -70,17 +70,6 @@ pub(super) struct Rival {
     pub(super) address: String,
     #[prost(fixed64, tag = "2")]
     pub(super) cluster: u64,
-}
-
-/// The hash of the application's state after a committed entry. A replay of the log must reproduce it.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub(crate) struct Checkpoint {
-    #[prost(uint64, tag = "1")]
-    pub(crate) index: u64,
-    #[prost(uint64, tag = "2")]
-    pub(crate) term: u64,
-    #[prost(fixed64, tag = "3")]
-    pub(crate) hash: u64,
 }
 
 #[derive(PartialEq, Eq, Debug)]
@@ -168,7 +157,7 @@ mod tests {
             planned_voters: vec![6],
             lost: true,
             token_address: "a".into(),
-            checkpoint: Some(Checkpoint { index: 7, term: 8, hash: 9 }),
+            recorded_hash: Some(RecordedHash { index: 7, term: 8, hash: 9 }),
             avoided: vec![Record { id: 10, ..Record::default() }],
             is_copy: true,
             origin: 11,

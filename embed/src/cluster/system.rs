@@ -2,7 +2,6 @@
 
 use std::{
     fs::{self, DirBuilder, File},
-    hash::{BuildHasher as _, RandomState},
     io::{self, Write as _},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     os::unix::fs::DirBuilderExt as _,
@@ -26,12 +25,11 @@ use tracing::warn;
 use super::address::Address;
 use crate::{
     env::{
-        Clock, Disk, Environment, Handler, Network, Random, StateDir,
-        state_dir::{self, Subdirectory},
+        Clock, Disk, Environment, Handler, Network, StateDir, SystemRandom,
+        state_dir::{self, Subdirectory, has_state},
     },
     error::{Error, Result},
     members::PeerControl,
-    state::disk::dir::has_state,
 };
 
 const NODE_FILE: &str = "quorate.node";
@@ -275,16 +273,6 @@ impl Disk for Directory {
 
     fn close(&self) -> BoxFuture<()> {
         self.run(|_, held| drop(held.take()))
-    }
-}
-
-#[derive(Debug)]
-pub(crate) struct SystemRandom;
-
-impl Random for SystemRandom {
-    fn next(&self) -> u64 {
-        // The standard library seeds `RandomState` from the operating system. These numbers are not secrets.
-        RandomState::new().hash_one(SystemTime::now())
     }
 }
 

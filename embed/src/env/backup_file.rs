@@ -17,7 +17,7 @@ use tokio::{runtime::Handle, task::spawn_blocking};
 use super::partial::{Partial, Unpublished, failed, refuse_existing};
 use crate::{
     error::{Error, Result},
-    replica::snapshot::MAGIC,
+    format::markers::SNAPSHOT_MAGIC,
 };
 
 /// Saves the state of the cluster with the id `cluster` as `file`, which must not exist.
@@ -77,9 +77,9 @@ pub fn write_archive(out: impl Write, header: &ArchiveHeader, state: &dyn Frozen
 
 /// Returns whether a backup or snapshot holds the state of a [`Node`](crate::Node), and not the server's.
 pub fn is_application(reader: &mut ArchiveReader) -> bool {
-    let mut start = [0; MAGIC.len()];
+    let mut start = [0; SNAPSHOT_MAGIC.len()];
     // The server writes no markers.
-    reader.info().is_marker() || (reader.read_at(0, &mut start).is_ok() && start == *MAGIC)
+    reader.info().is_marker() || (reader.read_at(0, &mut start).is_ok() && start == *SNAPSHOT_MAGIC)
 }
 
 /// A backup whose checksums have been verified.

@@ -10,7 +10,7 @@ use quorate_core::{NodeId, RoleKind, StateMachine};
 use quorate_runtime_tokio::{Agreement, BoxFuture};
 use tokio::time::timeout;
 
-use crate::{error::Stopped, node::divergence::Guard};
+use crate::{error::Stopped, node::divergence::NodeShared};
 
 const SHUT_DOWN: &str = "the node was shut down";
 
@@ -174,7 +174,7 @@ impl fmt::Debug for Health {
     }
 }
 
-impl<M: StateMachine> Probe for Guard<M> {
+impl<M: StateMachine> Probe for NodeShared<M> {
     fn is_running(&self) -> bool {
         self.stop_reason().is_none()
     }

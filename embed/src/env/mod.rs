@@ -3,6 +3,8 @@
 //! | Module | Job |
 //! | --- | --- |
 //! | `environment` | The network, the disk and the clock as traits, which the simulator implements too |
+//! | `machine` | What a node gives to a new state machine |
+//! | `random` | The real source of random numbers |
 //! | `state_dir` | The real directory of a state on disk, and the names of its files |
 //! | `backup_file`, `partial` | Write and read one backup, under a temporary name until it is complete |
 //! | `health` | The handle for health checks |
@@ -10,9 +12,13 @@
 pub(crate) mod backup_file;
 pub mod environment;
 mod health;
+mod machine;
 pub(crate) mod partial;
+mod random;
 pub(crate) mod state_dir;
 
 pub(crate) use environment::{Clock, Disk, Environment, Handler, Network, Random, StateDir};
 pub(crate) use health::Probe;
 pub use health::{Health, Role, Status};
+pub(crate) use machine::{MachineContext, RecordedHash};
+pub(crate) use random::SystemRandom;

@@ -22,11 +22,8 @@ use std::{
 use nix::{errno::Errno, unistd::close};
 use tracing::warn;
 
-use super::environment::Random as _;
-use crate::{
-    cluster::system::SystemRandom,
-    error::{Error, Result},
-};
+use super::{SystemRandom, environment::Random as _};
+use crate::error::{Error, Result};
 
 /// A temporary file that has not changed for this long was left by a process that died. If its writer is alive after
 /// all, deleting the file only makes that attempt fail.

@@ -13,9 +13,14 @@ use redb::{StorageBackend, backends::FileBackend};
 use tokio::runtime::Handle;
 
 use super::environment::StateDir;
-use crate::state::disk::dir::{DAMAGED, UNFINISHED};
 
-pub(crate) const STATE: &str = "state";
+const STATE: &str = "state";
+
+/// While this file exists, the others are known to be corrupt.
+pub(crate) const DAMAGED: &str = "quorate.damaged";
+
+/// This file exists from the creation of the database, or from an import, until the next checkpoint is durable.
+pub(crate) const UNFINISHED: &str = "quorate.unfinished";
 
 #[derive(Debug)]
 pub(crate) struct Subdirectory {
@@ -28,6 +33,13 @@ impl Subdirectory {
     pub(crate) fn of(dir: &Path) -> Self {
         Self { parent: dir.to_owned(), path: dir.join(STATE), runtime: Handle::current() }
     }
+}
+
+/// Returns whether the data directory `dir` has a state that is not known to be unusable.
+pub(crate) fn has_state(dir: &Path) -> bool {
+    let state = dir.join(STATE);
+    let has_files = fs::read_dir(&state).is_ok_and(|mut files| files.next().is_some());
+    has_files && !state.join(DAMAGED).exists() && !state.join(UNFINISHED).exists()
 }
 
 /// Moves the state in `dir` into the directory `to`, and returns whether there was one. An unfinished one stays, to

@@ -1,10 +1,9 @@
-//! Several encoded commands, or their replies, as one: [`MARKER`], and then each with its length as 4
+//! Several encoded commands, or their replies, as one: [`BATCH`], and then each with its length as 4
 //! little-endian bytes.
 
 use bytes::{Buf as _, Bytes};
 
-/// No format version has this value.
-const MARKER: u8 = 0xfe;
+use super::markers::BATCH;
 
 /// Returns `prefix` and a batch of `parts`, or `None` if a part has 4 GiB or more.
 pub(crate) fn join<'a>(prefix: &[u8], parts: impl Iterator<Item = &'a Bytes> + Clone) -> Option<Bytes> {
@@ -29,7 +28,7 @@ impl Builder {
     fn after(prefix: &[u8], capacity: usize) -> Self {
         let mut bytes = Vec::with_capacity(prefix.len() + 1 + capacity);
         bytes.extend_from_slice(prefix);
-        bytes.push(MARKER);
+        bytes.push(BATCH);
         Self { bytes, overflowed: false }
     }
 
@@ -57,7 +56,7 @@ pub(crate) const fn capacity(batch_bytes: usize, part_bytes: usize) -> usize {
 
 /// Splits a batch. Returns `None` if `bytes` is not a complete batch.
 pub(crate) fn split(bytes: &[u8]) -> Option<Vec<&[u8]>> {
-    let (mut rest, mut parts) = (bytes.strip_prefix(&[MARKER])?, Vec::new());
+    let (mut rest, mut parts) = (bytes.strip_prefix(&[BATCH])?, Vec::new());
     while !rest.is_empty() {
         let length = rest.try_get_u32_le().ok()?;
         parts.push(rest.split_off(..length as usize)?);

@@ -19,18 +19,13 @@ use serde::{Deserialize as _, Serialize, de::DeserializeOwned};
 
 use super::{
     fingerprint::{Fingerprint, difference},
+    markers::{FAILURE, REFUSAL},
     tagged,
     walk::type_path,
 };
 
 const MESSAGE_PACK: u8 = 1;
 const TAGGED: u8 = 2;
-
-/// Starts the text that takes the place of a reply that could not be encoded.
-const FAILURE: u8 = 0xfc;
-
-/// Starts the text that takes the place of the reply to a command that had no effect.
-const REFUSAL: u8 = 0xf8;
 
 /// Most commands fit into this many bytes without a reallocation.
 const COMMAND_CAPACITY: usize = 512;

@@ -1,25 +1,24 @@
 //! The header that carries the time, a seed and a fence through the log (decision 43).
 //!
-//! It is [`MARKER`] and six numbers of 8 little-endian bytes each, in the order of the fields. A command, a batch or a
+//! It is [`ENVELOPE`] and six numbers of 8 little-endian bytes each, in the order of the fields. A command, a batch or a
 //! control message follows. With nothing after it, the entry is a *tick*, which only advances the clock.
 
 use bytes::{BufMut as _, Bytes};
 use quorate_core::Term;
 
-/// No format version has this value.
-const MARKER: u8 = 0xfa;
+use super::markers::ENVELOPE;
 
 /// The size of an envelope.
 pub(crate) const BYTES: usize = 1 + 6 * 8;
 
 /// The reply to a command whose fence does not match its entry. No other reply is this byte alone.
-pub(crate) const DEPOSED: &[u8] = &[MARKER];
+pub(crate) const DEPOSED: &[u8] = &[ENVELOPE];
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Envelope {
     /// The only term in which the command may be applied, or 0 for any.
     pub(crate) fence: u64,
-    /// The proposer's [confirmed](super::sealer) wall-clock time in µs since the Unix epoch, or 0.
+    /// The proposer's confirmed wall-clock time in µs since the Unix epoch, or 0.
     pub(crate) wall: u64,
     /// Random, apart from the low byte: see [`Envelope::after_resets`].
     pub(crate) seed: u64,
@@ -40,7 +39,7 @@ pub(crate) struct Stamp {
 impl Envelope {
     /// Separates the envelope, if there is one, from its contents.
     pub(crate) fn open(payload: &[u8]) -> (Option<Self>, &[u8]) {
-        let Some(([MARKER, numbers @ ..], contents)) = payload.split_first_chunk::<BYTES>() else {
+        let Some(([ENVELOPE, numbers @ ..], contents)) = payload.split_first_chunk::<BYTES>() else {
             return (None, payload);
         };
         let (numbers, _) = numbers.as_chunks();
@@ -59,7 +58,7 @@ impl Envelope {
         let Self { fence, wall, seed, stamp: Stamp { reading, seen_term, estimate } } = self;
         let mut out = Vec::with_capacity(prefix.len() + BYTES + contents.len());
         out.put_slice(prefix);
-        out.put_u8(MARKER);
+        out.put_u8(ENVELOPE);
         for number in [fence, wall, seed, reading, seen_term, estimate] {
             out.put_u64_le(number);
         }

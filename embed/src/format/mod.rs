@@ -2,6 +2,7 @@
 //!
 //! | Module | Job |
 //! | --- | --- |
+//! | `markers` | The bytes that tell one kind of data from another |
 //! | `codec`, `tagged` | Encode a serde value, and check that it decodes as itself |
 //! | `hash`, `fingerprint`, `walk` | Hash and compare serde values |
 //! | `batch` | Joins several commands, or their replies |
@@ -13,6 +14,7 @@ pub(crate) mod codec;
 pub(crate) mod envelope;
 pub(crate) mod fingerprint;
 pub(crate) mod hash;
+pub(crate) mod markers;
 pub(crate) mod stream;
 mod tagged;
 mod walk;

@@ -1,6 +1,6 @@
 //! Keeps a node from serving a state that is not its cluster's (decision 41).
 //!
-//! [`Guard::prepare`] runs before a start returns, and [`Guard::watch`] from then on.
+//! [`NodeShared::prepare`] runs before a start returns, and [`NodeShared::watch`] from then on.
 
 use std::{
     future::pending,
@@ -23,7 +23,8 @@ use tracing::{debug, error, warn};
 
 use super::submit::Submitter;
 use crate::{
-    cluster::{Checkpoint, JOIN_TIMEOUT, NodeFile, REMINDER, Survey},
+    cluster::{JOIN_TIMEOUT, NodeFile, REMINDER, Survey},
+    env::RecordedHash,
     error::Stopped,
     members::Registry as _,
     node::backup,
@@ -50,7 +51,7 @@ const PAUSE_PER_HASH: u32 = 100;
 const TICKS_PER_COMPARISON: u32 = 10;
 
 /// The parts of a node that its handles and its background tasks share.
-pub(crate) struct Guard<M: StateMachine> {
+pub(crate) struct NodeShared<M: StateMachine> {
     pub(crate) raft: runtime::Node<Replica<M>>,
     pub(crate) submitter: Submitter<M>,
     pub(crate) monitor: Arc<Monitor>,
@@ -73,7 +74,7 @@ pub(crate) struct Policy {
     pub(crate) stops: bool,
 }
 
-impl<M: StateMachine> Guard<M> {
+impl<M: StateMachine> NodeShared<M> {
     /// Returns once the node, which has caught up, may serve. Never returns if the node stops first.
     pub(crate) async fn prepare(&self, initial_hash: Option<u64>) {
         let mut prepared = pin!(self.prepare_silently(initial_hash));
@@ -83,14 +84,14 @@ impl<M: StateMachine> Guard<M> {
     }
 
     async fn prepare_silently(&self, initial_hash: Option<u64>) {
-        // A snapshot may have skipped the checkpoint.
+        // A snapshot may have skipped the entry of the recorded hash.
         self.monitor.set_replaying(false);
         while self.raft.inspect(has_published(self.raft.id().0)).await != Ok(true) {
             sleep(POLL).await;
         }
-        if self.submitter.sealer().needs_time() {
+        if self.submitter.envelopes().needs_time() {
             // If this fails, the node still serves reads, and its commands wait for a later survey.
-            self.submitter.sealer().clock.refresh().await;
+            self.submitter.envelopes().clock.refresh().await;
         }
         loop {
             match self.raft.inspect(Replica::due).await {
@@ -119,7 +120,7 @@ impl<M: StateMachine> Guard<M> {
 
     /// Records and compares hashes, switches versions and drives the clock, until the node stops.
     pub(crate) async fn watch(self: Arc<Self>) {
-        let sealer = self.submitter.sealer();
+        let envelopes = self.submitter.envelopes();
         tokio::select! {
             biased;
             _ = self.raft.stopped() => {}
@@ -127,7 +128,7 @@ impl<M: StateMachine> Guard<M> {
             () = self.monitor.must_stop.notified() => self.raft.shutdown().await,
             () = self.check_forever() => {}
             () = self.drive_timers() => {}
-            () = sealer.keep_surveying(self.policy.tick), if sealer.uses_context => {}
+            () = envelopes.keep_surveying(self.policy.tick), if envelopes.uses_context => {}
         }
     }
 
@@ -149,7 +150,7 @@ impl<M: StateMachine> Guard<M> {
     }
 
     /// Records the hash of the current state, so that the next start can verify its replay up to here.
-    pub(crate) async fn checkpoint(&self) {
+    pub(crate) async fn record_hash(&self) {
         if self.read_slowly(Replica::record_hash).await.is_some() {
             self.save().await;
         }
@@ -308,11 +309,11 @@ impl<M: StateMachine> Guard<M> {
 
     /// Writes the latest hash to the node file.
     async fn save(&self) {
-        let update = |stored: &mut Option<Checkpoint>| {
+        let update = |stored: &mut Option<RecordedHash>| {
             let hashed = self.monitor.hashed();
-            *stored = hashed.checkpoint.or(*stored).filter(|_| !hashed.is_wrong);
+            *stored = hashed.recorded_hash.or(*stored).filter(|_| !hashed.is_wrong);
         };
-        if let Err(error) = self.file.update_checkpoint(update).await {
+        if let Err(error) = self.file.update_recorded_hash(update).await {
             warn!(node = %self.raft.id(), %error, "cannot record the state's hash in the node file");
         }
     }

@@ -12,7 +12,7 @@ use crate::{
     state::Monitor,
 };
 
-pub(crate) struct Sealer {
+pub(crate) struct EnvelopeWriter {
     survey: Survey,
     monitor: Arc<Monitor>,
     pub(crate) clock: WallClock,
@@ -20,16 +20,16 @@ pub(crate) struct Sealer {
     pub(crate) uses_context: bool,
 }
 
-/// The time for an envelope. Only [`Sealer::time`] creates one, so no command can be sent with an unconfirmed time.
+/// The time for an envelope. Only [`EnvelopeWriter::time`] creates one, so no command can be sent with an unconfirmed time.
 #[derive(Clone, Copy)]
 pub(crate) struct ConfirmedTime {
-    /// `None` if commands [need no time](Sealer::needs_time).
+    /// `None` if commands [need no time](EnvelopeWriter::needs_time).
     wall: Option<Duration>,
     /// How often the replicated clock had been reset when the time was confirmed.
     resets: u64,
 }
 
-impl Sealer {
+impl EnvelopeWriter {
     pub(crate) fn new(survey: Survey, monitor: Arc<Monitor>, uses_context: bool) -> Self {
         Self { clock: WallClock::new(survey.clone()), survey, monitor, uses_context }
     }
@@ -39,7 +39,7 @@ impl Sealer {
         self.uses_context && self.monitor.formats() == Formats::All
     }
 
-    /// Returns `None` if a command must wait for [`Sealer::until_confirmed`].
+    /// Returns `None` if a command must wait for [`EnvelopeWriter::until_confirmed`].
     pub(crate) fn time(&self) -> Option<ConfirmedTime> {
         if !self.needs_time() {
             return Some(ConfirmedTime { wall: None, resets: 0 });

@@ -7,7 +7,7 @@ use quorate_core::Term;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::{Node, divergence::Guard};
+use super::{Node, divergence::NodeShared};
 use crate::{error::Stopped, format::Formats, state::Typed};
 
 impl<S: Typed> Node<S> {
@@ -53,7 +53,7 @@ impl<S: Typed> Node<S> {
         let node = self.clone();
         async move {
             loop {
-                let term = node.guard().term_as_leader();
+                let term = node.shared().term_as_leader();
                 tokio::select! {
                     biased;
                     stopped = node.stopped() => return stopped,
@@ -67,7 +67,7 @@ impl<S: Typed> Node<S> {
     async fn until_term_as_leader_is_not(&self, term: Option<Term>) {
         loop {
             let changed = self.raft().leader_changed();
-            if self.guard().term_as_leader() != term {
+            if self.shared().term_as_leader() != term {
                 return;
             }
             changed.await;
@@ -90,14 +90,14 @@ impl<S: Typed> Node<S> {
                     }
                 }
             }
-            sleep(self.guard().policy.tick).await;
+            sleep(self.shared().policy.tick).await;
         }
         pending::<()>().await;
     }
 
     /// Returns `true` once all that earlier tasks have proposed is applied, or never will be.
     async fn has_settled(&self, term: Term) -> bool {
-        let Guard { monitor, submitter, .. } = self.guard();
+        let NodeShared { monitor, submitter, .. } = self.shared();
         let deadline = Instant::now() + submitter.limits().timeout;
         // A read would not wait for a command of this term that has yet to be committed.
         monitor.formats() == Formats::All

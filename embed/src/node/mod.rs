@@ -31,8 +31,8 @@ use crate::{
     state::{Events, Monitor, Replicate, events::Topic, replicate::Reading},
 };
 use backup::Schedule;
-use divergence::{Guard, Policy};
-use envelope_writer::Sealer;
+use divergence::{NodeShared, Policy};
+use envelope_writer::EnvelopeWriter;
 use submit::{Limits, Submitter};
 
 /// How long a membership call waits before it reports an unknown outcome.
@@ -50,7 +50,7 @@ pub struct Node<S: Replicate> {
 
 struct Inner<S: Replicate> {
     member: Member<Replica<S::Machine>>,
-    guard: Arc<Guard<S::Machine>>,
+    shared: Arc<NodeShared<S::Machine>>,
     events: Topic<S::Event>,
     _tasks: JoinSet<()>,
 }
@@ -91,10 +91,10 @@ impl<S: Replicate> Node<S> {
     ) -> Result<Self, Stopped> {
         let Options { policy, limits, initial_hash, ref health, .. } = *options;
         let raft = member.raft().clone();
-        let sealer = Sealer::new(member.survey(), monitor.clone(), S::TAKES_ENVELOPES);
+        let envelopes = EnvelopeWriter::new(member.survey(), monitor.clone(), S::TAKES_ENVELOPES);
         let (report, backups) = watch::channel(backup::Progress::default());
-        let guard = Arc::new(Guard {
-            submitter: Submitter::new(raft.clone(), S::TAKES_BATCHES, limits, sealer),
+        let shared = Arc::new(NodeShared {
+            submitter: Submitter::new(raft.clone(), S::TAKES_BATCHES, limits, envelopes),
             raft: raft.clone(),
             monitor,
             file: member.node_file(),
@@ -104,7 +104,7 @@ impl<S: Replicate> Node<S> {
             backups,
             is_hash_arbitrary: false.into(),
         });
-        health.attach(Arc::<Guard<S::Machine>>::downgrade(&guard));
+        health.attach(Arc::<NodeShared<S::Machine>>::downgrade(&shared));
         let ready = async {
             health.waiting("it has yet to catch up with a quorum of its cluster");
             member.until_ready().await?;
@@ -112,15 +112,15 @@ impl<S: Replicate> Node<S> {
             tokio::select! {
                 biased;
                 stopped = member.stopped() => Err(stopped),
-                () = guard.prepare(initial_hash) => Ok(()),
+                () = shared.prepare(initial_hash) => Ok(()),
             }
         };
         if let Err(stopped) = ready.await {
             member.shutdown().await;
-            return Err(guard.monitor.fault().cloned().unwrap_or(stopped));
+            return Err(shared.monitor.fault().cloned().unwrap_or(stopped));
         }
         let mut tasks = JoinSet::new();
-        tasks.spawn(guard.clone().watch());
+        tasks.spawn(shared.clone().watch());
         if let Some(schedule) = options.backups.clone() {
             let cluster = member.cluster_id();
             tasks.spawn(async move {
@@ -131,11 +131,11 @@ impl<S: Replicate> Node<S> {
                 }
             });
         }
-        Ok(Self { inner: Arc::new(Inner { member, guard, events, _tasks: tasks }), fence: None })
+        Ok(Self { inner: Arc::new(Inner { member, shared, events, _tasks: tasks }), fence: None })
     }
 
-    pub(crate) fn guard(&self) -> &Guard<S::Machine> {
-        &self.inner.guard
+    pub(crate) fn shared(&self) -> &NodeShared<S::Machine> {
+        &self.inner.shared
     }
 
     /// Returns a handle whose commands are applied only in entries of `term`.
@@ -154,7 +154,7 @@ impl<S: Replicate> Node<S> {
     /// After [`Error::Unknown`], the command may or may not be applied. After [`Error::Reply`] it was applied.
     /// After any other error it was not.
     pub async fn propose(&self, command: S::Command) -> Result<S::Reply> {
-        let Guard { submitter, monitor, .. } = &*self.inner.guard;
+        let NodeShared { submitter, monitor, .. } = &*self.inner.shared;
         let deadline = Instant::now() + submitter.limits().timeout;
         let required = S::required_version(&command);
         let command = S::encode(command, monitor.formats())?;
@@ -205,7 +205,7 @@ impl<S: Replicate> Node<S> {
     /// Returns the [version](crate::App#upgrades) of this node's state. It never decreases.
     #[must_use]
     pub fn version(&self) -> u32 {
-        self.inner.guard.monitor.version()
+        self.inner.shared.monitor.version()
     }
 
     /// Returns the leader, if this node is running and knows one.
@@ -217,13 +217,13 @@ impl<S: Replicate> Node<S> {
     /// Returns whether this node can serve: it completes a [read](Node::read) within an election timeout, and no
     /// majority has another state. For a check that also works during the start, see [`Health`].
     pub async fn is_ready(&self) -> bool {
-        self.inner.guard.clone().is_ready().await
+        self.inner.shared.clone().is_ready().await
     }
 
     /// Returns this node's role, leader, lag, version and divergence. Needs no quorum. A follower asks the leader for
     /// its commit index, and waits up to half an election timeout for that.
     pub async fn status(&self) -> Status {
-        self.inner.guard.clone().status().await
+        self.inner.shared.clone().status().await
     }
 
     /// Sets the service's [time](crate::service::Context::now) to that of the nodes' clocks, **even if it then goes
@@ -236,7 +236,7 @@ impl<S: Replicate> Node<S> {
     /// [`Error::Refused`] if a member runs such a release or the application has no context, and otherwise as
     /// [`Node::propose`]. It is safe to repeat the call.
     pub async fn reset_clock(&self) -> Result<()> {
-        match self.guard().reset_clock().await {
+        match self.shared().reset_clock().await {
             Ok(()) => Ok(()),
             Err(error) => Err(self.explain(error).await),
         }
@@ -288,7 +288,7 @@ impl<S: Replicate> Node<S> {
     pub async fn remove_member(&self, id: NodeId) -> Result<()> {
         match self.change(Kind::Remove, id.0, Vec::new()).await {
             // A node may stop before it applies its own removal.
-            Err(_) if id == self.id() && self.guard().stop_reason() == Some(Stopped::Removed(id)) => Ok(()),
+            Err(_) if id == self.id() && self.shared().stop_reason() == Some(Stopped::Removed(id)) => Ok(()),
             result => result.map(drop),
         }
     }
@@ -339,13 +339,13 @@ impl<S: Replicate> Node<S> {
     /// Waits until the node has stopped, and returns the reason.
     pub async fn stopped(&self) -> Stopped {
         let stopped = self.inner.member.stopped().await;
-        self.inner.guard.monitor.fault().cloned().unwrap_or(stopped)
+        self.inner.shared.monitor.fault().cloned().unwrap_or(stopped)
     }
 
     /// Stops the node gracefully. On return, the data directory and the port can be used again.
     pub async fn shutdown(&self) {
-        self.inner.guard.tick_before_shutdown().await;
-        self.inner.guard.checkpoint().await;
+        self.inner.shared.tick_before_shutdown().await;
+        self.inner.shared.record_hash().await;
         self.inner.member.shutdown().await;
     }
 
@@ -362,11 +362,11 @@ impl<S: Replicate> Node<S> {
         if current < required {
             return Err(Error::NeedsVersion { required, current });
         }
-        let submitter = &self.guard().submitter;
+        let submitter = &self.shared().submitter;
         match self.fence {
             // In the queue, it would wait behind calls with later deadlines.
             None => submitter.submit_alone(command, deadline).await,
-            Some(term) if self.guard().term_as_leader() != Some(term) => Err(Error::Deposed),
+            Some(term) if self.shared().term_as_leader() != Some(term) => Err(Error::Deposed),
             Some(term) => submitter.submit_fenced(command, term, deadline).await,
         }
     }

@@ -5,32 +5,34 @@ use std::time::Duration;
 use quorate_core::StateMachine;
 use tokio::time::{Instant, timeout_at};
 
-use super::divergence::Guard;
+use super::divergence::NodeShared;
 use crate::{
     cluster::CLOCK_TOLERANCE,
     error::{Error, Result},
     replica::{Control, Replica},
 };
 
-impl<M: StateMachine> Guard<M> {
+impl<M: StateMachine> NodeShared<M> {
     /// Implements [`Status::clock_skew`](crate::Status::clock_skew).
     pub(crate) fn clock_skew(&self) -> Option<Duration> {
-        let confirmed = self.submitter.sealer().clock.now(None)?;
+        let confirmed = self.submitter.envelopes().clock.now(None)?;
         let skew = self.monitor.stopwatch.replicated_time().saturating_sub(confirmed);
         Some(Duration::from_secs(skew.as_secs()))
     }
 
     /// Describes a condition of the clock that may need an operator.
     pub(crate) fn clock_problem(&self) -> Option<String> {
-        let sealer = self.submitter.sealer();
+        let envelopes = self.submitter.envelopes();
         match self.clock_skew() {
-            None if sealer.needs_time() => Some(format!("commands wait, because {}", sealer.clock.problem())),
+            None if envelopes.needs_time() => {
+                Some(format!("commands wait, because {}", envelopes.clock.problem()))
+            }
             Some(skew) if skew > CLOCK_TOLERANCE => Some(format!(
                 "the service's time is {} s ahead of the nodes' clocks. If those are right, call `Node::reset_clock`",
                 skew.as_secs()
             )),
             None | Some(_) => {
-                let error = sealer.clock.own_error().filter(|error| *error > CLOCK_TOLERANCE)?;
+                let error = envelopes.clock.own_error().filter(|error| *error > CLOCK_TOLERANCE)?;
                 Some(format!(
                     "this node's clock differs from its peers' by {} s, and is ignored",
                     error.as_secs()
@@ -41,7 +43,7 @@ impl<M: StateMachine> Guard<M> {
 
     /// Implements [`Node::reset_clock`](crate::Node::reset_clock).
     pub(crate) async fn reset_clock(&self) -> Result<()> {
-        let sealer = self.submitter.sealer();
+        let envelopes = self.submitter.envelopes();
         let began = Instant::now();
         let deadline = began + self.submitter.limits().timeout;
         let too_old = || {
@@ -52,7 +54,7 @@ impl<M: StateMachine> Guard<M> {
             )
         };
 
-        if !sealer.uses_context {
+        if !envelopes.uses_context {
             return Err(Error::Refused("this application has no `Context`, and so no clock to reset".into()));
         }
         if !self.raft.read(Replica::can_reset_clock).await? {
@@ -61,8 +63,8 @@ impl<M: StateMachine> Guard<M> {
         let (resets_before, _) = self.monitor.stopwatch.resets();
 
         // The operator may have corrected the clocks a moment ago, so no earlier survey counts.
-        if timeout_at(deadline, sealer.clock.until_confirmed(Some(began))).await.is_err() {
-            return Err(Error::Unavailable(sealer.clock.problem()));
+        if timeout_at(deadline, envelopes.clock.until_confirmed(Some(began))).await.is_err() {
+            return Err(Error::Unavailable(envelopes.clock.problem()));
         }
         self.submitter.submit_alone(Control::ResetClock(()).into(), deadline).await?;
 

@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::envelope_writer::{ConfirmedTime, Sealer};
+use super::envelope_writer::{ConfirmedTime, EnvelopeWriter};
 use crate::{
     error::{Error, Result, Stopped},
     format::{batch, envelope::DEPOSED},
@@ -58,7 +58,7 @@ pub(crate) struct Limits {
 }
 
 pub(crate) struct Submitter<M: StateMachine> {
-    courier: Arc<Courier<M>>,
+    sender: Arc<EntrySender<M>>,
     /// `None` if the state machine does not take batches.
     queue: Option<mpsc::Sender<Call>>,
     _lanes: JoinSet<()>,
@@ -84,30 +84,30 @@ impl<M: StateMachine> Submitter<M> {
         raft: runtime::Node<Replica<M>>,
         takes_batches: bool,
         limits: Limits,
-        sealer: Sealer,
+        envelopes: EnvelopeWriter,
     ) -> Self {
         // These sessions never expire by time, so they need no clock. Each call has its own deadline.
         let session = sessions::Client::new(Proposer(raft.clone())).clock(|| 0).timeout(Duration::MAX);
-        let courier = Arc::new(Courier { raft, session, limits, sealer });
+        let sender = Arc::new(EntrySender { raft, session, limits, envelopes });
         let batch_size = batch::capacity(limits.entry_bytes, MAX_COMMAND_BYTES).min(MAX_COMMANDS);
         let mut lanes = JoinSet::new();
         let queue = (takes_batches && batch_size > 0).then(|| {
             let (queue, waiting) = mpsc::channel(2 * MAX_COMMANDS);
             let waiting = Arc::new(Mutex::new(waiting));
             for _ in 0..LANES {
-                lanes.spawn(lane(courier.clone(), waiting.clone(), batch_size));
+                lanes.spawn(lane(sender.clone(), waiting.clone(), batch_size));
             }
             queue
         });
-        Self { courier, queue, _lanes: lanes }
+        Self { sender, queue, _lanes: lanes }
     }
 
     pub(crate) fn limits(&self) -> Limits {
-        self.courier.limits
+        self.sender.limits
     }
 
-    pub(crate) fn sealer(&self) -> &Sealer {
-        &self.courier.sealer
+    pub(crate) fn envelopes(&self) -> &EnvelopeWriter {
+        &self.sender.envelopes
     }
 
     pub(crate) fn check_size(&self, command: &Bytes) -> Result<()> {
@@ -133,21 +133,23 @@ impl<M: StateMachine> Submitter<M> {
 
     /// Submits a command as an entry of its own.
     pub(crate) async fn submit_alone(&self, command: Bytes, deadline: Instant) -> Result<Bytes> {
-        self.submit_entry(command, deadline, Sealer::seal).await
+        self.submit_entry(command, deadline, EnvelopeWriter::seal).await
     }
 
     /// Like [`Submitter::submit_alone`], for a command that may only be applied in an entry of `term`.
     pub(crate) async fn submit_fenced(&self, command: Bytes, term: Term, deadline: Instant) -> Result<Bytes> {
         let reply = self
-            .submit_entry(command, deadline, |sealer, command, time| sealer.enclose(&command, term, time))
+            .submit_entry(command, deadline, |envelopes, command, time| {
+                envelopes.enclose(&command, term, time)
+            })
             .await?;
         if reply == DEPOSED { Err(Error::Deposed) } else { Ok(reply) }
     }
 
     /// Submits an entry that only advances the clock.
     pub(crate) async fn submit_tick(&self, deadline: Instant) -> Result<Bytes> {
-        self.submit_entry(Bytes::new(), deadline, |sealer, nothing, time| {
-            sealer.enclose(&nothing, Term(0), time)
+        self.submit_entry(Bytes::new(), deadline, |envelopes, nothing, time| {
+            envelopes.enclose(&nothing, Term(0), time)
         })
         .await
     }
@@ -156,12 +158,12 @@ impl<M: StateMachine> Submitter<M> {
         &self,
         command: Bytes,
         deadline: Instant,
-        seal: impl Fn(&Sealer, Bytes, ConfirmedTime) -> Bytes,
+        seal: impl Fn(&EnvelopeWriter, Bytes, ConfirmedTime) -> Bytes,
     ) -> Result<Bytes> {
         let (caller, replied) = oneshot::channel();
         let mut calls = vec![Call { command, deadline, caller: Some(caller) }];
-        let entry = |calls: &[Call], time| seal(self.sealer(), calls[0].command.clone(), time);
-        if let Some(result) = self.courier.deliver(&mut calls, entry).await {
+        let entry = |calls: &[Call], time| seal(self.envelopes(), calls[0].command.clone(), time);
+        if let Some(result) = self.sender.deliver(&mut calls, entry).await {
             return result;
         }
         drop(calls);
@@ -176,17 +178,17 @@ fn abandoned() -> Error {
 
 /// Proposes whatever is waiting, one batch at a time.
 async fn lane<M: StateMachine>(
-    courier: Arc<Courier<M>>,
+    sender: Arc<EntrySender<M>>,
     waiting: Arc<Mutex<mpsc::Receiver<Call>>>,
     size: usize,
 ) {
     let join = |calls: &[Call], time| {
-        let envelope = courier.sealer.seal(Bytes::new(), time);
+        let envelope = sender.envelopes.seal(Bytes::new(), time);
         batch::join(&envelope, calls.iter().map(|call| &call.command)).expect("the commands are small")
     };
     let mut calls = Vec::new();
     while take(&mut *waiting.lock().await, &mut calls, size).await {
-        if let Some(reply) = courier.deliver(&mut calls, join).await {
+        if let Some(reply) = sender.deliver(&mut calls, join).await {
             let replies = reply.as_ref().map_err(Error::clone).and_then(|reply| {
                 let parts = batch::split(reply).filter(|parts| parts.len() == calls.len());
                 Ok((reply, parts.ok_or_else(|| Error::Reply("it is not the reply to a batch".into()))?))
@@ -215,14 +217,14 @@ async fn take(queue: &mut mpsc::Receiver<Call>, taken: &mut Vec<Call>, size: usi
 }
 
 /// Gets one entry into the log.
-struct Courier<M: StateMachine> {
+struct EntrySender<M: StateMachine> {
     raft: runtime::Node<Replica<M>>,
     session: sessions::Client<Opaque, Proposer<M>>,
     limits: Limits,
-    sealer: Sealer,
+    envelopes: EnvelopeWriter,
 }
 
-impl<M: StateMachine> Courier<M> {
+impl<M: StateMachine> EntrySender<M> {
     /// Proposes the command that `join` makes of `calls`, and answers each call whose deadline passes first.
     /// Returns the outcome for those that remain in `calls`, or `None` if all have been answered.
     async fn deliver(
@@ -251,7 +253,7 @@ impl<M: StateMachine> Courier<M> {
                         Ok(Err(error)) => error,
                         Ok(Ok(_)) | Err(_) => continue,
                     }
-                } else if let Some(time) = self.sealer.time() {
+                } else if let Some(time) = self.envelopes.time() {
                     match self.attempt(join(calls, time), calls).await? {
                         Ok(reply) => return Some(Ok(reply)),
                         Err(error) => error,
@@ -260,8 +262,8 @@ impl<M: StateMachine> Courier<M> {
                     tokio::select! {
                         biased;
                         stopped = self.raft.stopped() => return Some(Err(Stopped::Runtime(stopped).into())),
-                        confirmed = timeout_at(wake, Box::pin(self.sealer.until_confirmed())) => {
-                            last = confirmed.is_err().then(|| self.sealer.clock.problem());
+                        confirmed = timeout_at(wake, Box::pin(self.envelopes.until_confirmed())) => {
+                            last = confirmed.is_err().then(|| self.envelopes.clock.problem());
                         }
                     }
                     continue;

@@ -13,11 +13,8 @@ use tracing::info;
 use super::{Release, Replica, release::RESET_PROTOCOL};
 use crate::{
     error::Stopped,
-    format::{CodecError, envelope::Envelope},
+    format::{CodecError, envelope::Envelope, markers::CONTROL},
 };
-
-/// No session command, and no command of an `App`, starts with this byte.
-pub(super) const CONTROL: u8 = 0xfd;
 
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub(crate) enum Control {

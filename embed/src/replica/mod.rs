@@ -20,9 +20,13 @@ use tokio::time::Instant;
 use tracing::error;
 
 use crate::{
-    cluster::Checkpoint,
+    env::RecordedHash,
     error::{Error, Stopped},
-    format::{CodecError, Formats, envelope::Envelope},
+    format::{
+        CodecError, Formats,
+        envelope::Envelope,
+        markers::{CONTROL, MEMBERS},
+    },
     members::{MemberList, MembershipError, Receipt, Registry, Update},
     state::{DiskMachine, Engine, Machine, Monitor, Service, memory::snapshot::has_arbitrary_hash},
 };
@@ -31,12 +35,9 @@ use control::Recorded;
 pub(crate) use control::{Control, Due, InitialPiece};
 pub(crate) use release::{MAX_APP_VERSION, PROTOCOL, Release};
 
-/// No session command or reply starts with this byte.
-const MEMBERS: u8 = 0xff;
-
 /// Returns whether `payload` is a member update or a control entry. No command of the server starts like those.
 pub(crate) const fn is_own_entry(payload: &[u8]) -> bool {
-    matches!(payload, [MEMBERS | control::CONTROL, ..])
+    matches!(payload, [MEMBERS | CONTROL, ..])
 }
 
 /// Part of the format: replicas that started with different limits would diverge.
@@ -115,7 +116,7 @@ impl<E: Engine> AppHooks<DiskMachine<E>> {
 
 #[derive(Clone, Copy, Debug)]
 struct Expected {
-    checkpoint: Checkpoint,
+    recorded: RecordedHash,
     /// Whether another hash stops the replica.
     enforce: bool,
 }
@@ -165,10 +166,10 @@ impl<M: StateMachine> Replica<M> {
         Ok(replica)
     }
 
-    /// Makes the replica check its replay against the checkpoint of the node's previous run.
-    pub(crate) fn expecting(mut self, checkpoint: Option<Checkpoint>, enforce: bool) -> Self {
-        let checkpoint = checkpoint.filter(|checkpoint| checkpoint.index > self.applied().index.0);
-        self.expected = checkpoint.map(|checkpoint| Expected { checkpoint, enforce });
+    /// Makes the replica check its replay against the hash that the node's previous run has recorded.
+    pub(crate) fn expecting(mut self, recorded: Option<RecordedHash>, enforce: bool) -> Self {
+        let recorded = recorded.filter(|recorded| recorded.index > self.applied().index.0);
+        self.expected = recorded.map(|recorded| Expected { recorded, enforce });
         self.monitor.set_replaying(self.expected.is_some());
         self
     }
@@ -187,7 +188,7 @@ impl<M: StateMachine> Replica<M> {
         hashed.took = began.elapsed();
         // A hand-written state machine has no versions, so it may change its hash between releases.
         if let Some((last, hash)) = self.last.zip(hash).filter(|_| self.app.is_some()) {
-            hashed.checkpoint = Some(Checkpoint { index: last.index.0, term: last.term.0, hash });
+            hashed.recorded_hash = Some(RecordedHash { index: last.index.0, term: last.term.0, hash });
         }
         hash
     }
@@ -220,10 +221,10 @@ impl<M: StateMachine> Replica<M> {
         if !self.pieces.is_empty() && !self.takes_initial_state() {
             self.pieces = Vec::new();
         }
-        let Some(expected) = self.expected.take_if(|expected| expected.checkpoint.index <= id.index.0) else {
+        let Some(expected) = self.expected.take_if(|expected| expected.recorded.index <= id.index.0) else {
             return;
         };
-        let Checkpoint { index, term, hash } = expected.checkpoint;
+        let RecordedHash { index, term, hash } = expected.recorded;
         // Otherwise a snapshot has skipped the entry, or the store is an older copy that never had it.
         let is_the_entry = (index, term) == (id.index.0, id.term.0) && self.monitor.is_replaying();
         let differs = || self.machine().state_hash().is_some_and(|ours| ours != hash);

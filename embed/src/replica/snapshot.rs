@@ -1,4 +1,4 @@
-//! The snapshot of a [`Replica`]: [`MAGIC`], a version byte, the member list, from version 2 a [`Recorded`], and the
+//! The snapshot of a [`Replica`]: [`SNAPSHOT_MAGIC`], a version byte, the member list, from version 2 a [`Recorded`], and the
 //! snapshot of the sessions. Each message is preceded by its length as 4 little-endian bytes.
 //!
 //! Version 1 is written while nothing is recorded, which is so for as long as a member runs the first release of this
@@ -8,10 +8,7 @@ use prost::Message;
 use quorate_core::{Frozen, Sink, SnapshotInfo, Source, StateError, StateMachine};
 
 use super::{PROTOCOL, Replica, control::Recorded};
-use crate::{error::Stopped, members::MemberList};
-
-/// The first bytes of the snapshots and backups of a [`Node`](crate::Node).
-pub(crate) const MAGIC: &[u8; 4] = b"QREP";
+use crate::{error::Stopped, format::markers::SNAPSHOT_MAGIC, members::MemberList};
 
 /// Bounds the allocation for a message of a damaged snapshot.
 const MAX_MESSAGE_BYTES: u32 = 16 << 20;
@@ -44,7 +41,7 @@ impl<M: StateMachine> Replica<M> {
             );
         }
         let [magic @ .., version] = header;
-        if !complete || magic != *MAGIC {
+        if !complete || magic != *SNAPSHOT_MAGIC {
             return Err("not a snapshot of a `quorate::Node`".into());
         }
         if !(1..=3).contains(&version) {
@@ -91,7 +88,7 @@ pub(super) fn write_head(
         Some(Recorded { protocol: 0, .. }) => 2,
         Some(_) => 3,
     };
-    out.put(MAGIC)?;
+    out.put(SNAPSHOT_MAGIC)?;
     out.put(&[version])?;
     write_message(members, out)?;
     recorded.map_or(Ok(()), |recorded| write_message(&recorded, out))

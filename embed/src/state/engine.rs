@@ -16,7 +16,7 @@ use super::{
     disk::{DiskMachine, dir},
     replicate::{Reading, Replicate},
     run::Typed,
-    sinks::{Observer, Outlet},
+    sinks::{Observer, Sinks},
 };
 use crate::{
     builder::{Builder, Residence},
@@ -198,11 +198,11 @@ impl Builder {
         observer: Option<Arc<dyn Observer<OnDisk<E>>>>,
     ) -> Result<Node<OnDisk<E>>> {
         let open = Arc::new(open);
-        self.start_tracked(Ok(Residence::Disk), move |seat, monitor, events| {
-            let outlet =
-                Outlet { events: events.clone(), monitor: monitor.clone(), observer: observer.clone() };
-            let opening = dir::open(seat, monitor.clone(), open.clone());
-            async move { Ok((DiskMachine::new(opening.await?, outlet), Some(AppHooks::on_disk()))) }
+        self.start_tracked(Ok(Residence::Disk), move |context, monitor, events| {
+            let sinks =
+                Sinks { events: events.clone(), monitor: monitor.clone(), observer: observer.clone() };
+            let opening = dir::open(context, monitor.clone(), open.clone());
+            async move { Ok((DiskMachine::new(opening.await?, sinks), Some(AppHooks::on_disk()))) }
         })
         .await
     }

@@ -9,7 +9,7 @@ use super::{
     context::Context,
     events::Gap,
     run::{Run, Steps},
-    sinks::{Outlet, Socket},
+    sinks::{ErasedSinks, Sinks},
     timeline::Timeline,
 };
 use crate::format::{
@@ -27,15 +27,15 @@ pub(crate) struct Executor {
     pub(crate) version: u32,
     /// Why the replica must stop.
     pub(crate) error: Option<String>,
-    socket: Socket,
+    sinks: ErasedSinks,
 }
 
 impl Executor {
     pub(crate) const NEW: Self =
-        Self { timeline: Timeline::NEW, version: 1, error: None, socket: Socket::EMPTY };
+        Self { timeline: Timeline::NEW, version: 1, error: None, sinks: ErasedSinks::EMPTY };
 
-    pub(crate) fn connect<S: Steps>(&mut self, outlet: Outlet<S>) {
-        self.socket = Socket::new(outlet);
+    pub(crate) fn connect<S: Steps>(&mut self, sinks: Sinks<S>) {
+        self.sinks = ErasedSinks::new(sinks);
     }
 
     /// Applies an entry. Its reply is complete only if `is_heard`.
@@ -68,17 +68,17 @@ impl Executor {
 
     pub(crate) fn reset_clock<S: Steps>(&mut self, entry: LogId, envelope: Envelope) {
         self.timeline.reset_clock(entry, envelope);
-        if let Some(outlet) = self.socket.outlet::<S>() {
-            outlet.monitor.stopwatch.follow(&self.timeline, false);
+        if let Some(sinks) = self.sinks.get::<S>() {
+            sinks.monitor.stopwatch.follow(&self.timeline, false);
         }
     }
 
     /// Takes the timeline of a snapshot or a checkpoint, and tells the node.
     pub(crate) fn restore<S: Steps>(&mut self, timeline: Timeline) {
         self.timeline = timeline;
-        if let Some(outlet) = self.socket.outlet::<S>() {
-            outlet.monitor.stopwatch.follow(&self.timeline, false);
-            let _no_subscribers = outlet.events.send(Err(Gap::Snapshot));
+        if let Some(sinks) = self.sinks.get::<S>() {
+            sinks.monitor.stopwatch.follow(&self.timeline, false);
+            let _no_subscribers = sinks.events.send(Err(Gap::Snapshot));
         }
     }
 
@@ -93,8 +93,8 @@ impl Executor {
         let timeline = mem::replace(&mut self.timeline, Timeline::NEW);
         let seed = envelope.map_or(0, |envelope| envelope.seed);
         let cx = Context::new(timeline, entry, seed, self.version);
-        let outlet = self.socket.outlet();
-        let mut run = Run { entry, steps: 0, state, cx, error: &mut self.error, outlet };
+        let sinks = self.sinks.get();
+        let mut run = Run { entry, steps: 0, state, cx, error: &mut self.error, sinks };
         if let Some(envelope) = envelope {
             run.cx.timeline.advance(entry, envelope);
             run.fire_timers();
@@ -102,8 +102,8 @@ impl Executor {
         let result = steps(&mut run);
         self.version = run.cx.version;
         self.timeline = run.cx.timeline;
-        if let Some(outlet) = outlet {
-            outlet.monitor.stopwatch.follow(&self.timeline, run.steps == 0);
+        if let Some(sinks) = sinks {
+            sinks.monitor.stopwatch.follow(&self.timeline, run.steps == 0);
         }
         result
     }

@@ -15,7 +15,7 @@ use quorate_core::Index;
 use tokio::sync::Notify;
 
 use super::stopwatch::Stopwatch;
-use crate::{cluster::Checkpoint, error::Stopped, format::Formats};
+use crate::{env::RecordedHash, error::Stopped, format::Formats};
 
 #[derive(Debug, Default)]
 pub(crate) struct Monitor {
@@ -23,7 +23,7 @@ pub(crate) struct Monitor {
     version: AtomicU32,
     /// The index from which no member has run the first release of this crate, or 0 while one does.
     current_since: AtomicU64,
-    /// The replay has yet to reach the checkpoint of the node's previous run.
+    /// The replay has yet to reach the hash that the node's previous run has recorded.
     replaying: AtomicBool,
     hashed: Mutex<Hashed>,
     fault: OnceLock<Stopped>,
@@ -35,7 +35,7 @@ pub(crate) struct Monitor {
 /// The latest hash of the application's state.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Hashed {
-    pub(crate) checkpoint: Option<Checkpoint>,
+    pub(crate) recorded_hash: Option<RecordedHash>,
     pub(crate) took: Duration,
     /// A majority has another state.
     pub(crate) is_wrong: bool,

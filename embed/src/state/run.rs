@@ -8,7 +8,7 @@ use super::{
     context::Context,
     replicate::Replicate,
     service::Service,
-    sinks::{Cause, Effect, Outlet},
+    sinks::{Cause, Effect, Sinks},
 };
 use crate::format::codec;
 
@@ -80,7 +80,7 @@ pub(super) struct Run<'a, S: Steps> {
     pub(super) cx: Context<S>,
     /// Why the replica must stop. No step runs once it is set.
     pub(super) error: &'a mut Option<String>,
-    pub(super) outlet: Option<&'a Outlet<S>>,
+    pub(super) sinks: Option<&'a Sinks<S>>,
 }
 
 impl<S: Steps> Run<'_, S> {
@@ -146,7 +146,7 @@ impl<S: Steps> Run<'_, S> {
     }
 
     fn before(&mut self, cause: Cause<'_, S>) {
-        if let Some(Outlet { observer: Some(observer), .. }) = self.outlet {
+        if let Some(Sinks { observer: Some(observer), .. }) = self.sinks {
             observer.before(self.entry, self.steps, cause);
         }
         self.steps += 1;
@@ -171,7 +171,7 @@ impl<S: Steps> Run<'_, S> {
         if let Some(failure) = &failure {
             error!(index = %self.entry.index, "{failure}");
         }
-        if let Some(Outlet { observer: Some(observer), .. }) = self.outlet {
+        if let Some(Sinks { observer: Some(observer), .. }) = self.sinks {
             let (events, timers, failure) = (&self.cx.events, self.cx.timeline.hash(), failure.as_deref());
             let look = |state: &S::State, hash| {
                 observer.after(Effect { state, hash, reply, events, timers, failure });
@@ -179,7 +179,7 @@ impl<S: Steps> Run<'_, S> {
             *self.error = S::inspect(self.state, look).err();
         }
         for event in self.cx.events.drain(..) {
-            let _no_subscribers = self.outlet.map(|outlet| outlet.events.send(Ok((self.entry.index, event))));
+            let _no_subscribers = self.sinks.map(|sinks| sinks.events.send(Ok((self.entry.index, event))));
         }
         failure
     }

@@ -6,7 +6,7 @@ use quorate_core::LogId;
 
 use super::{events::Publisher, monitor::Monitor, replicate::Replicate};
 
-pub(crate) struct Outlet<S: Replicate> {
+pub(crate) struct Sinks<S: Replicate> {
     pub(crate) events: Publisher<S::Event>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) observer: Option<Arc<dyn Observer<S>>>,
@@ -48,36 +48,36 @@ pub struct Effect<'a, S: Replicate> {
     pub failure: Option<&'a str>,
 }
 
-/// Holds an [`Outlet`] without naming its type, so that a machine's traits depend on its state alone. A clone is empty.
-pub(super) struct Socket(Option<AssertUnwindSafe<Box<dyn Any + Send + Sync>>>);
+/// Holds [`Sinks`] without naming their type, so that a machine's traits depend on its state alone. A clone is empty.
+pub(super) struct ErasedSinks(Option<AssertUnwindSafe<Box<dyn Any + Send + Sync>>>);
 
-impl Socket {
+impl ErasedSinks {
     pub(super) const EMPTY: Self = Self(None);
 
-    pub(super) fn new<S: Replicate>(outlet: Outlet<S>) -> Self {
-        Self(Some(AssertUnwindSafe(Box::new(outlet))))
+    pub(super) fn new<S: Replicate>(sinks: Sinks<S>) -> Self {
+        Self(Some(AssertUnwindSafe(Box::new(sinks))))
     }
 
-    pub(super) fn outlet<S: Replicate>(&self) -> Option<&Outlet<S>> {
+    pub(super) fn get<S: Replicate>(&self) -> Option<&Sinks<S>> {
         self.0.as_ref()?.0.downcast_ref()
     }
 }
 
-impl Clone for Socket {
+impl Clone for ErasedSinks {
     fn clone(&self) -> Self {
         Self::EMPTY
     }
 }
 
-impl PartialEq for Socket {
+impl PartialEq for ErasedSinks {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Socket {}
+impl Eq for ErasedSinks {}
 
-impl fmt::Debug for Socket {
+impl fmt::Debug for ErasedSinks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("..")
     }

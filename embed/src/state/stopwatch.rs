@@ -20,7 +20,7 @@ use crate::{
         Formats,
         envelope::{Envelope, Stamp},
     },
-    node::divergence::Guard,
+    node::divergence::NodeShared,
 };
 
 /// The longest time between two stamps while timers are pending. A crash of the whole cluster loses up to this much.
@@ -110,7 +110,7 @@ impl Stopwatch {
     }
 }
 
-impl<M: StateMachine> Guard<M> {
+impl<M: StateMachine> NodeShared<M> {
     /// Appends ticks while this node leads. Never returns.
     pub(crate) async fn drive_timers(&self) {
         loop {

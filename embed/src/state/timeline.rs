@@ -1,6 +1,6 @@
 //! The replicated state behind a [`Context`](super::Context): the clock and the timers.
 //!
-//! In a snapshot it is [`MARKER`], a [`Header`], and for each timer its due time and number as 8 little-endian bytes
+//! In a snapshot it is [`TIMELINE`], a [`Header`], and for each timer its due time and number as 8 little-endian bytes
 //! each, and its command. The header and each command are preceded by their length in the same form. A timeline that
 //! was never used takes no bytes.
 
@@ -17,10 +17,7 @@ use super::{
     clock::Clock,
     timers::{TimerId, Timers},
 };
-use crate::format::envelope::Envelope;
-
-/// No format version has this value.
-const MARKER: u8 = 0xf9;
+use crate::format::{envelope::Envelope, markers::TIMELINE};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Timeline {
@@ -109,7 +106,7 @@ impl Timeline {
         }
         let header =
             Header { clock: self.clock, scheduled: self.scheduled, pending: self.timers.iter().len() as u64 };
-        out.write_all(&[MARKER])?;
+        out.write_all(&[TIMELINE])?;
         write_bytes(&header.encode_to_vec(), out)?;
         for (id, command) in self.timers.iter() {
             out.write_all(&id.due.to_le_bytes())?;
@@ -120,7 +117,7 @@ impl Timeline {
     }
 
     pub(crate) fn read(input: &mut impl BufRead) -> io::Result<Self> {
-        if input.fill_buf()?.first() != Some(&MARKER) {
+        if input.fill_buf()?.first() != Some(&TIMELINE) {
             return Ok(Self::NEW);
         }
         input.consume(1);

@@ -10,11 +10,9 @@ use quorate_storage_redb::{self as storage, Forced, GroupInspection, Identity, I
 use quorate_transport_quic::ClusterId;
 
 use crate::{
-    cluster::system::SystemRandom,
-    env::{Random as _, backup_file::is_application},
+    env::{Random as _, SystemRandom, backup_file::is_application, state_dir::has_state},
     error::{Error, Result},
     replica::{Control, is_own_entry},
-    state::disk::dir::has_state,
 };
 
 /// Makes a stopped node the only voter of a new cluster, after a majority of the members is **lost for good**. If they

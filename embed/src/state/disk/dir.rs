@@ -1,6 +1,6 @@
 //! Opens an engine's directory, checks that it belongs to this node, and reports the engine's failures.
 
-use std::{any::Any, fs, path::Path, sync::Arc};
+use std::{any::Any, sync::Arc};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -10,17 +10,13 @@ use tokio::sync::{Semaphore, oneshot};
 use tracing::{error, warn};
 
 use crate::{
-    cluster::Seat,
-    env::{StateDir, state_dir::STATE},
+    env::{
+        MachineContext, StateDir,
+        state_dir::{DAMAGED, UNFINISHED},
+    },
     error::{Error, Result, Stopped},
     state::{Damaged, Engine, Monitor, Timeline},
 };
-
-/// While this file exists, the others are known to be corrupt.
-pub(crate) const DAMAGED: &str = "quorate.damaged";
-
-/// This file exists from the creation of the database, or from an import, until the next checkpoint is durable.
-pub(crate) const UNFINISHED: &str = "quorate.unfinished";
 
 /// The data of a checkpoint is this byte, a [`Record`], and the CRC-32C of both as 4 little-endian bytes.
 const FORMAT: u8 = 1;
@@ -65,8 +61,8 @@ pub(crate) struct Saved {
 
 /// An engine's directory and node.
 #[derive(Debug)]
-pub(super) struct Home {
-    pub(super) dir: Arc<dyn StateDir>,
+pub(super) struct EngineDir {
+    pub(super) files: Arc<dyn StateDir>,
     pub(super) readers: Arc<Semaphore>,
     owner: Identity,
     monitor: Arc<Monitor>,
@@ -75,38 +71,34 @@ pub(super) struct Home {
 /// An open engine.
 pub(crate) struct Opened<E> {
     pub(super) engine: E,
-    pub(super) home: Arc<Home>,
+    pub(super) dir: Arc<EngineDir>,
     /// Whether the next checkpoint must remove [`UNFINISHED`].
     pub(super) is_unfinished: bool,
     /// Dropped after the engine.
     pub(super) lock: Arc<dyn Any + Send + Sync>,
 }
 
-/// Returns whether the data directory `dir` has a state that is not known to be unusable.
-pub(crate) fn has_state(dir: &Path) -> bool {
-    let state = dir.join(STATE);
-    let has_files = fs::read_dir(&state).is_ok_and(|mut files| files.next().is_some());
-    has_files && !state.join(DAMAGED).exists() && !state.join(UNFINISHED).exists()
-}
-
 /// Opens the engine on another thread, and returns it with its last checkpoint.
 pub(crate) async fn open<E: Engine>(
-    seat: Seat,
+    context: MachineContext,
     monitor: Arc<Monitor>,
     open: Arc<impl Fn(&Arc<dyn StateDir>) -> Result<E, StateError> + Send + Sync + 'static>,
 ) -> Result<(Opened<E>, Saved)> {
-    let dir = seat.disk.state().ok_or_else(|| Error::Config("this disk cannot hold a state".into()))?;
-    let home = Home::new(dir.clone(), seat.identities.first().copied(), monitor);
+    let files = context.disk.state().ok_or_else(|| Error::Config("this disk cannot hold a state".into()))?;
+    let dir = EngineDir::new(files.clone(), context.identities.first().copied(), monitor);
     let (sender, opened) = oneshot::channel();
-    dir.spawn(Box::new(move || drop(sender.send(home.open(&seat.identities, &*open)))));
+    files.spawn(Box::new(move || {
+        let result = dir.open(&context.identities, &*open);
+        let _cancelled = sender.send(result);
+    }));
     let opened = opened.await.unwrap_or_else(|_| Err("opening it has panicked".into()));
-    opened.map_err(|error| Error::Start(format!("{}: {error}", dir.path().display())))
+    opened.map_err(|error| Error::Start(format!("{}: {error}", files.path().display())))
 }
 
-impl Home {
-    pub(super) fn new(dir: Arc<dyn StateDir>, owner: Option<Identity>, monitor: Arc<Monitor>) -> Arc<Self> {
+impl EngineDir {
+    pub(super) fn new(files: Arc<dyn StateDir>, owner: Option<Identity>, monitor: Arc<Monitor>) -> Arc<Self> {
         Arc::new(Self {
-            dir,
+            files,
             readers: Arc::new(Semaphore::new(READERS)),
             owner: owner.unwrap_or(Identity { cluster: 0, node: NodeId(0) }),
             monitor,
@@ -119,20 +111,20 @@ impl Home {
         open: &impl Fn(&Arc<dyn StateDir>) -> Result<E, StateError>,
     ) -> Result<(Opened<E>, Saved), StateError> {
         let attempt = || {
-            let lock: Arc<dyn Any + Send + Sync> = self.dir.lock()?.into();
-            let files = self.dir.list()?;
-            if files.iter().any(|name| name == UNFINISHED) {
-                self.dir.discard(false)?;
+            let lock: Arc<dyn Any + Send + Sync> = self.files.lock()?.into();
+            let names = self.files.list()?;
+            if names.iter().any(|name| name == UNFINISHED) {
+                self.files.discard(false)?;
                 return Ok(None);
             }
-            if files.iter().any(|name| name == DAMAGED) {
+            if names.iter().any(|name| name == DAMAGED) {
                 return Err(Damaged("the node has stopped because of that".into()).into());
             }
-            let is_unfinished = files.is_empty();
+            let is_unfinished = names.is_empty();
             if is_unfinished {
-                self.dir.open(UNFINISHED)?;
+                self.files.open(UNFINISHED)?;
             }
-            let engine = open(&self.dir)?;
+            let engine = open(&self.files)?;
             let saved = match engine.checkpoint_data()? {
                 Some(data) => decode(&data, identities)?,
                 None if !is_unfinished => {
@@ -140,14 +132,14 @@ impl Home {
                 }
                 None => Saved { at: LogId::ZERO, timeline: Timeline::NEW, wrappers: Bytes::new() },
             };
-            Ok::<_, StateError>(Some((Opened { engine, home: self.clone(), is_unfinished, lock }, saved)))
+            Ok::<_, StateError>(Some((Opened { engine, dir: self.clone(), is_unfinished, lock }, saved)))
         };
         match attempt() {
             Ok(Some(opened)) => return Ok(opened),
             Ok(None) => {}
             Err(error) if error.is::<Damaged>() => {
-                self.dir.discard(true)?;
-                let dir = self.dir.path().display();
+                self.files.discard(true)?;
+                let dir = self.files.path().display();
                 warn!(
                     "{dir} is damaged: {error}. It was moved to {dir}.damaged; delete that once the node runs again"
                 );
@@ -182,11 +174,11 @@ impl Home {
     /// Stops the node because of `error`, and returns the reason.
     pub(super) fn fail(&self, error: &StateError) -> Stopped {
         let is_damaged = error.is::<Damaged>();
-        if is_damaged && let Err(error) = self.dir.open(DAMAGED) {
+        if is_damaged && let Err(error) = self.files.open(DAMAGED) {
             warn!(%error, "cannot mark the state as damaged");
         }
         let reason = Stopped::Engine {
-            dir: self.dir.path().display().to_string(),
+            dir: self.files.path().display().to_string(),
             why: error.to_string(),
             is_damaged,
         };

@@ -23,21 +23,24 @@ use super::{
     executor::Executor,
     replicate::Reading,
     run::{Failure, Steps},
-    sinks::Outlet,
+    sinks::Sinks,
     timeline::Timeline,
 };
+#[cfg(feature = "virtual-time")]
+use crate::env::StateDir;
 use crate::{
-    env::StateDir,
+    env::state_dir::UNFINISHED,
     error::Error,
     format::{
         envelope::Envelope,
+        markers::ON_DISK,
         stream::{BUFFER_BYTES, Stream, stream},
     },
 };
-use dir::{Home, Opened, Rejected, Saved, UNFINISHED};
+use dir::{EngineDir, Opened, Rejected, Saved};
 
-/// A byte with which no state in memory starts, and the format's version.
-const HEADER: [u8; 2] = [0xf7, 1];
+/// The marker, and the format's version.
+const HEADER: [u8; 2] = [ON_DISK, 1];
 
 /// Runs an [`Engine`] as a [`StateMachine`].
 pub struct DiskMachine<E> {
@@ -50,9 +53,9 @@ pub struct DiskMachine<E> {
 }
 
 impl<E: Engine> DiskMachine<E> {
-    pub(super) fn new((opened, saved): (Opened<E>, Saved), outlet: Outlet<OnDisk<E>>) -> Self {
+    pub(super) fn new((opened, saved): (Opened<E>, Saved), sinks: Sinks<OnDisk<E>>) -> Self {
         let mut executor = Executor::NEW;
-        executor.connect(outlet);
+        executor.connect(sinks);
         executor.restore::<OnDisk<E>>(saved.timeline);
         Self { opened, executor, resumed: (saved.at, saved.wrappers), is_dirty: true }
     }
@@ -62,9 +65,9 @@ impl<E: Engine> DiskMachine<E> {
     pub(crate) fn standalone(
         dir: Arc<dyn StateDir>,
         open: &impl Fn(&Arc<dyn StateDir>) -> Result<E, StateError>,
-        outlet: Outlet<OnDisk<E>>,
+        sinks: Sinks<OnDisk<E>>,
     ) -> Result<Self, StateError> {
-        Ok(Self::new(Home::new(dir, None, outlet.monitor.clone()).open(&[], open)?, outlet))
+        Ok(Self::new(EngineDir::new(dir, None, sinks.monitor.clone()).open(&[], open)?, sinks))
     }
 
     pub(super) fn view(&self) -> &E::View {
@@ -91,19 +94,19 @@ impl<E: Engine> DiskMachine<E> {
         read: impl FnOnce(&E::View) -> R + Send + 'static,
     ) -> Reading<R> {
         let Some(view) = self.opened.engine.detach() else { return Reading::Done(read(self.view())) };
-        let home = self.opened.home.clone();
+        let dir = self.opened.dir.clone();
         Reading::Running(Box::pin(async move {
-            let permit = home.readers.clone().acquire_owned().await;
-            let (dir, (sender, result)) = (home.dir.clone(), oneshot::channel());
-            dir.spawn(Box::new(move || drop((sender.send(run_read::<E, R>(&home, &view, read)), permit))));
+            let permit = dir.readers.clone().acquire_owned().await;
+            let (sender, result) = oneshot::channel();
+            dir.files.clone().spawn(Box::new(move || {
+                let result = run_read::<E, R>(&dir, &view, read);
+                let _cancelled = sender.send(result);
+                drop(permit);
+            }));
             result
                 .await
                 .unwrap_or_else(|_| Err(Error::Unavailable("the node's runtime was shut down".into())))
         }))
-    }
-
-    fn dir(&self) -> &Arc<dyn StateDir> {
-        &self.opened.home.dir
     }
 
     fn import(&mut self, input: &mut BufReader<impl std::io::Read>) -> Result<(), StateError> {
@@ -118,7 +121,7 @@ impl<E: Engine> DiskMachine<E> {
                 format!("it has the unknown format {}; run a newer release of quorate", header[1]).into()
             );
         }
-        self.dir().open(UNFINISHED)?;
+        self.opened.dir.files.open(UNFINISHED)?;
         self.opened.is_unfinished = true;
         self.is_dirty = true;
         self.opened.engine.import(input)?;
@@ -127,7 +130,11 @@ impl<E: Engine> DiskMachine<E> {
     }
 }
 
-fn run_read<E: Engine, R>(home: &Home, view: &E::View, read: impl FnOnce(&E::View) -> R) -> Result<R, Error> {
+fn run_read<E: Engine, R>(
+    dir: &EngineDir,
+    view: &E::View,
+    read: impl FnOnce(&E::View) -> R,
+) -> Result<R, Error> {
     let result = catch_unwind(AssertUnwindSafe(|| E::run_read(view, read))).map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
         Error::Refused(format!("the read panicked: {}", text.unwrap_or("no message")))
@@ -135,7 +142,7 @@ fn run_read<E: Engine, R>(home: &Home, view: &E::View, read: impl FnOnce(&E::Vie
     result?.map_err(|error| match error.downcast_ref() {
         Some(Rejected::Closed) => Error::Unavailable(error.to_string()),
         Some(_) => Error::Refused(error.to_string()),
-        None => home.fail(&error).into(),
+        None => dir.fail(&error).into(),
     })
 }
 
@@ -143,7 +150,7 @@ impl<E: Engine> Opened<E> {
     fn failure(&self, error: &StateError) -> Failure {
         match error.downcast_ref() {
             Some(Rejected::Encode(why)) => Failure::Refused(why.clone()),
-            _ => Failure::Fatal(self.home.fail(error).to_string()),
+            _ => Failure::Fatal(self.dir.fail(error).to_string()),
         }
     }
 }
@@ -164,9 +171,9 @@ impl<E: Engine> Steps for OnDisk<E> {
     }
 
     fn inspect(opened: &Opened<E>, look: impl FnOnce(&E::View, Option<u64>)) -> Result<(), String> {
-        let Opened { engine, home, .. } = opened;
+        let Opened { engine, dir, .. } = opened;
         let looked = E::run_read(engine.view(), |view| look(view, Some(engine.state_hash())));
-        looked.map_err(|error| home.fail(&error).to_string())
+        looked.map_err(|error| dir.fail(&error).to_string())
     }
 }
 
@@ -196,16 +203,16 @@ impl<E: Engine> StateMachine for DiskMachine<E> {
         at: LogId,
         data: Vec<u8>,
     ) -> Result<Option<PendingCheckpoint>, StateError> {
-        let (home, lock) = (self.opened.home.clone(), self.opened.lock.clone());
-        let data = home.encode(at, &self.executor.timeline, data)?;
-        let finish = self.opened.engine.checkpoint(data).map_err(|error| home.fail(&error))?;
+        let (dir, lock) = (self.opened.dir.clone(), self.opened.lock.clone());
+        let data = dir.encode(at, &self.executor.timeline, data)?;
+        let finish = self.opened.engine.checkpoint(data).map_err(|error| dir.fail(&error))?;
         self.is_dirty = false;
         let is_unfinished = mem::take(&mut self.opened.is_unfinished);
         Ok(Some(Box::new(move || {
             let _lock = lock;
-            let finished =
-                finish().and_then(|()| if is_unfinished { Ok(home.dir.remove(UNFINISHED)?) } else { Ok(()) });
-            Ok(finished.map_err(|error| home.fail(&error))?)
+            let finished = finish()
+                .and_then(|()| if is_unfinished { Ok(dir.files.remove(UNFINISHED)?) } else { Ok(()) });
+            Ok(finished.map_err(|error| dir.fail(&error))?)
         })))
     }
 
@@ -219,7 +226,7 @@ impl<E: Engine> StateMachine for DiskMachine<E> {
             false => self.opened.engine.export(),
         };
         Some(Box::new(FrozenEngine {
-            home: self.opened.home.clone(),
+            dir: self.opened.dir.clone(),
             timeline: self.executor.timeline.clone(),
             export,
         }))
@@ -234,12 +241,12 @@ impl<E: Engine> StateMachine for DiskMachine<E> {
 
 impl<E> fmt::Debug for DiskMachine<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("DiskMachine").field(&self.opened.home.dir).finish()
+        f.debug_tuple("DiskMachine").field(&self.opened.dir.files).finish()
     }
 }
 
 struct FrozenEngine {
-    home: Arc<Home>,
+    dir: Arc<EngineDir>,
     timeline: Timeline,
     export: Result<Export, StateError>,
 }
@@ -248,7 +255,7 @@ impl Frozen for FrozenEngine {
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
         // Any other error may concern only the copy, such as a full disk.
         let report = |error: &StateError| match error.is::<Damaged>() {
-            true => self.home.fail(error).to_string(),
+            true => self.dir.fail(error).to_string(),
             false => error.to_string(),
         };
         let export = self.export.as_ref().map_err(report)?;

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use quorate_core::{Entry, Frozen, LogId, Source, StateError, StateMachine};
 
-use super::{executor::Executor, service::Service, sinks::Outlet};
+use super::{executor::Executor, service::Service, sinks::Sinks};
 use crate::format::{CodecError, Formats, envelope::Envelope};
 use snapshot::{FrozenApp, SnapshotOptions};
 
@@ -44,8 +44,8 @@ impl<A> Machine<A> {
 }
 
 impl<S: Service> Machine<S> {
-    pub(crate) fn connected_to(mut self, outlet: Outlet<S>) -> Self {
-        self.executor.connect(outlet);
+    pub(crate) fn connected_to(mut self, sinks: Sinks<S>) -> Self {
+        self.executor.connect(sinks);
         self
     }
 

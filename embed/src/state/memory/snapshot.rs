@@ -1,4 +1,4 @@
-//! Writes and reads the snapshot of a [`Service`]: its [`Timeline`], optionally [`HASHED`] and its state hash as 8
+//! Writes and reads the snapshot of a [`Service`]: its [`Timeline`], optionally [`STATE_HASH`] and its state hash as 8
 //! little-endian bytes, and its [encoding](super::codec).
 
 use std::io::{self, BufRead as _, BufReader, Read};
@@ -13,13 +13,11 @@ use crate::{
         CodecError, Formats,
         codec::{self, Decoded},
         fingerprint::Fingerprint,
+        markers::STATE_HASH,
         stream::{BUFFER_BYTES, Stream, stream},
     },
     state::{Service, Timeline},
 };
-
-/// No format version has this value.
-const HASHED: u8 = 0xfb;
 
 /// The fewest and the most copies that [`varies`] decodes, and their total size in between. Two copies of a map with
 /// two entries have the same order half of the time.
@@ -63,7 +61,7 @@ impl<A: Service> Frozen for FrozenApp<A> {
         })?;
         stream(out, |out| Ok(self.timeline.write(out)?))?;
         if let Some(hash) = hash.filter(|_| store_hash && formats == Formats::All) {
-            out.put(&[&[HASHED][..], &hash.to_le_bytes()].concat())?;
+            out.put(&[&[STATE_HASH][..], &hash.to_le_bytes()].concat())?;
         }
         bytes.chunks(BUFFER_BYTES).try_for_each(|chunk| out.put(chunk))
     }
@@ -142,7 +140,7 @@ pub(super) fn restore<A: Service>(
 }
 
 fn read_hash(input: &mut BufReader<impl Read>) -> io::Result<Option<u64>> {
-    if input.fill_buf()?.first() != Some(&HASHED) {
+    if input.fill_buf()?.first() != Some(&STATE_HASH) {
         return Ok(None);
     }
     input.consume(1);

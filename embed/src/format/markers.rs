@@ -1,0 +1,34 @@
+//! The bytes that tell one kind of data from another. They are stored, so none of them may change.
+//!
+//! Session commands, their replies and encoded values start with a small number, such as a format version. Markers
+//! count down from 0xff, so they cannot be mistaken for those. A new marker takes the next lower value.
+
+/// Starts an update of the member list, or its reply.
+pub(crate) const MEMBERS: u8 = 0xff;
+
+/// Starts a [batch](super::batch) of commands or replies.
+pub(crate) const BATCH: u8 = 0xfe;
+
+/// Starts a control entry, such as the switch to a new version.
+pub(crate) const CONTROL: u8 = 0xfd;
+
+/// Starts the text that takes the place of a reply that could not be encoded.
+pub(crate) const FAILURE: u8 = 0xfc;
+
+/// In a snapshot, precedes the hash of the state.
+pub(crate) const STATE_HASH: u8 = 0xfb;
+
+/// Starts an [envelope](super::envelope). Alone, it is the reply to a command whose fence does not match its entry.
+pub(crate) const ENVELOPE: u8 = 0xfa;
+
+/// In a snapshot, precedes the clock and the timers.
+pub(crate) const TIMELINE: u8 = 0xf9;
+
+/// Starts the text that takes the place of the reply to a command that had no effect.
+pub(crate) const REFUSAL: u8 = 0xf8;
+
+/// In a snapshot, precedes the export of a state on disk.
+pub(crate) const ON_DISK: u8 = 0xf7;
+
+/// The first bytes of the snapshots and backups of a [`Node`](crate::Node).
+pub(crate) const SNAPSHOT_MAGIC: &[u8; 4] = b"QREP";
