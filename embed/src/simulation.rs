@@ -1,20 +1,24 @@
 //! What `quorate-sim` needs to watch and drive a service. Not a stable interface.
 
-use std::sync::Arc;
+use std::{ops::RangeInclusive, sync::Arc};
 
 use bytes::Bytes;
 use quorate_core::{Entry, StateError};
 use serde::{Serialize, de::DeserializeOwned};
 
-pub use crate::state::sinks::{Cause, Effect, Observer};
+pub use crate::{
+    builder::Hooks,
+    state::sinks::{Cause, Effect, Observer},
+};
 use crate::{
     env::StateDir,
+    error::Error,
     format::{
         CodecError, Formats,
         envelope::{Envelope, Stamp},
     },
-    replica::{AppHooks, Replica},
-    state::{DiskMachine, Machine, Service, events::Publisher, sinks::Sinks},
+    replica::Replica,
+    state::{Adapter, DiskMachine, Machine, Replicate, Service, events::Publisher, sinks::Sinks},
     tables::{Rows, TableService, Tables},
 };
 
@@ -28,7 +32,7 @@ pub fn machine<S: Service>(state: S, version: u32, observer: Arc<dyn Observer<S>
 
 /// Returns a replica that belongs to no node.
 pub fn replica<S: Service>(state: S) -> Replica<Machine<S>> {
-    Replica::new(Machine::new(state), Some(AppHooks::new()), Arc::default())
+    Replica::new::<S>(Machine::new(state), Arc::default())
         .expect("a state in memory has no checkpoint to read")
 }
 
@@ -49,7 +53,7 @@ pub fn tables<S: TableService>(
 
 /// Like [`migrate`], for tables.
 pub fn migrate_tables<S: TableService>(machine: &mut DiskMachine<Rows<S>>, entry: &Entry, version: u32) {
-    machine.migrate(entry.id, Envelope::open(&entry.payload).0, machine.executor.version + 1..=version);
+    switch_version::<Tables<S>>(machine, entry, machine.executor.version + 1..=version);
 }
 
 /// Returns the entry that a leader appends at `time`, in µs since the Unix epoch. An empty command makes it a tick.
@@ -60,7 +64,11 @@ pub fn stamped(command: &[u8], time: u64, seed: u64) -> Bytes {
 
 /// Migrates a machine that belongs to no node to `version`, in the log entry `entry`.
 pub fn migrate<S: Service>(machine: &mut Machine<S>, entry: &Entry, version: u32) {
-    machine.migrate(entry.id, Envelope::open(&entry.payload).0, machine.executor.version + 1..=version);
+    switch_version::<S>(machine, entry, machine.executor.version + 1..=version);
+}
+
+fn switch_version<S: Replicate>(machine: &mut S::Machine, entry: &Entry, versions: RangeInclusive<u32>) {
+    S::Adapter::switch_version(machine, entry.id, Envelope::open(&entry.payload).0, versions);
 }
 
 /// Checks that `state` would survive a snapshot.
@@ -68,7 +76,7 @@ pub fn migrate<S: Service>(machine: &mut Machine<S>, entry: &Entry, version: u32
 /// # Errors
 /// If it would be decoded as another state, or not at all.
 pub fn check_snapshot<S: Service>(state: &S) -> Result<(), CodecError> {
-    Machine::new(state.clone()).export().map(drop)
+    <<S as Replicate>::Adapter as Adapter<S>>::export(&Machine::new(state.clone())).map(drop)
 }
 
 /// Encodes a command as [`Node::propose`](crate::Node::propose) does.
@@ -77,4 +85,23 @@ pub fn check_snapshot<S: Service>(state: &S) -> Result<(), CodecError> {
 /// If it would be decoded as another command, or not at all.
 pub fn encode_command<T: Serialize + DeserializeOwned>(command: &T) -> Result<Bytes, CodecError> {
     crate::format::encode_command(command, Formats::All)
+}
+
+/// Decodes a reply as [`Node::propose`](crate::Node::propose) does.
+///
+/// # Errors
+/// If it stands for a failure, or is no reply of `S`.
+pub fn decode_reply<S: Replicate>(reply: Bytes) -> Result<S::Reply, Error> {
+    S::Adapter::decode(reply)
+}
+
+/// Returns the version of the release `S`.
+#[must_use]
+pub const fn version<S: Replicate>() -> u32 {
+    S::Adapter::VERSION
+}
+
+/// Returns the first version that understands `command`.
+pub fn required_version<S: Replicate>(command: &S::Command) -> u32 {
+    S::Adapter::required_version(command)
 }

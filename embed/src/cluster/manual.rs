@@ -7,19 +7,23 @@ use std::{
 };
 
 use quorate_core::{GroupId, Membership, NodeId};
-use quorate_runtime_tokio as runtime;
+use quorate_runtime_tokio::{self as runtime, AnyMachine};
 use quorate_storage_redb::{self as storage, Identity, RedbStore};
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
 use super::{
-    Member, Settings,
+    AnyMember, RaftBuilder, Settings,
     presence::Presence,
     system::{self, STORE_CACHE},
 };
 use crate::{
+    env::Boxed,
     error::{Error, Result, Stopped},
-    members::{Expelled, NewStore, Options, Peers, Registry},
+    members::{
+        Expelled, NewStore, Options, Peers,
+        control::{Client, RegistryType},
+    },
 };
 
 /// Exists while the cluster may not know of the store.
@@ -48,13 +52,29 @@ pub enum FirstStart {
     Join,
 }
 
-pub(crate) async fn start<M: Registry>(
+/// Adjusts Raft's settings.
+type Tune<'a> = Box<dyn FnOnce(RaftBuilder) -> RaftBuilder + Send + 'a>;
+
+/// Starts `machine`, which has the type `registry`.
+pub(crate) fn start<'a>(
     manual: Manual,
     dir: PathBuf,
     settings: Settings,
-    machine: M,
-    tune: impl FnOnce(runtime::Builder<M>) -> runtime::Builder<M>,
-) -> Result<Member<M>> {
+    machine: AnyMachine,
+    registry: RegistryType,
+    tune: Tune<'a>,
+) -> Boxed<'a, Result<AnyMember>> {
+    Box::pin(run(manual, dir, settings, machine, registry, tune))
+}
+
+async fn run(
+    manual: Manual,
+    dir: PathBuf,
+    settings: Settings,
+    machine: AnyMachine,
+    registry: RegistryType,
+    tune: Tune<'_>,
+) -> Result<AnyMember> {
     let Manual { id, members: mut options, first_start } = manual;
     let identity = Identity { cluster: options.cluster.into(), node: id };
     // A mistake must leave no directory behind.
@@ -77,13 +97,14 @@ pub(crate) async fn start<M: Registry>(
     if let Peers::Managed(transport) = &options.peers {
         builder = builder.transport(transport.clone());
     }
-    let raft = tune(builder).start(machine).await.map_err(|error| Error::Start(error.to_string()))?;
+    let node = tune(builder).start(machine).await.map_err(|error| Error::Start(error.to_string()))?;
     let marker = dir.join(NEW);
     let noted = fs::metadata(&marker).ok();
     options.new_store =
         noted.map(|noted| NewStore { may_be_registered: noted.len() > 0, marker: Some(marker) });
     options.max_learners = presence.settings.max_learners;
-    Ok(Member::supervised(presence, raft, options, Some(Arc::from(dir))))
+    let client = Client { node, cluster: options.cluster, registry };
+    Ok(AnyMember::supervised(presence, client, options, Some(Arc::from(dir))))
 }
 
 /// Returns why an expelled node stops. Marks a store whose id was used before, so that it never starts again.

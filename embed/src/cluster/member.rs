@@ -1,117 +1,27 @@
-//! [`Member`]: a running Raft node, with the tasks that keep it part of its cluster.
+//! [`Member`]: the typed handle of a running member.
 
-use std::{any::Any, fmt, io, path::Path, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc};
 
-use quorate_core::{Membership, NodeId};
-use quorate_runtime_tokio::{self as runtime, StateMismatch, StopReason};
-use quorate_transport_quic::{ClusterId, Credentials, QuicTransport};
-use tokio::{
-    sync::{Mutex, Notify, watch},
-    task::JoinSet,
-    time::timeout,
-};
-use tracing::warn;
+use quorate_runtime_tokio as runtime;
+use quorate_transport_quic::{Credentials, QuicTransport};
 
-use super::{
-    Survey,
-    address::Address,
-    manual, patrol,
-    presence::{Phase, Presence},
-    sponsor::Admission,
-    system,
-};
+use super::{AnyMember, Survey};
 use crate::{
-    env::RecordedHash,
-    error::{Error, Result, Stopped},
-    members::{
-        Controllers, Options, PeerControl, Peers, Record, Registry,
-        control::{
-            Client,
-            view::{View, Views},
-        },
-    },
+    error::{Result, Stopped},
+    members::Registry,
 };
-
-/// How often a node that waits for a quorum says so.
-pub(crate) const REMINDER: Duration = Duration::from_secs(10);
 
 /// **Advanced.** A running member of a cluster, from [`Builder::start_member`](crate::Builder::start_member). Keep
 /// it for as long as the [Raft node](Member::raft) is in use: dropping it stops the tasks that manage the membership.
 pub struct Member<M: Registry> {
     raft: runtime::Node<M>,
-    cluster: u64,
-    transport: Option<Arc<dyn PeerControl>>,
-    presence: Arc<Presence>,
-    /// Whether the member list had this node's record before this start.
-    had_published: bool,
-    views: Views,
-    stopped: watch::Receiver<Option<Stopped>>,
-    _supervisor: JoinSet<()>,
+    any: AnyMember,
 }
 
 impl<M: Registry> Member<M> {
-    pub(super) fn new(
-        presence: &Arc<Presence>,
-        raft: runtime::Node<M>,
-        transport: Option<Arc<dyn PeerControl>>,
-    ) -> Self {
-        let state = presence.state();
-        let mut known = state.members.clone();
-        known.retain(|member| member.id != state.id);
-        known.push(presence.settings.record(state.id));
-
-        let mut options =
-            Options::new(state.cluster, known.clone(), transport.clone().map_or(Peers::None, Peers::Managed));
-        options.max_learners = presence.settings.max_learners;
-        options.is_admitted = true;
-        let had_published = state.member(state.id).is_some_and(|own| own.version > 0);
-        options.cached = state.members;
-        keep_addresses(&mut options, presence);
-        let member = Self { had_published, ..Self::supervised(presence.clone(), raft, options, None) };
-
-        if let Some((network, transport)) = presence.environment.network.clone().zip(transport) {
-            let client = Client { node: member.raft.clone(), cluster: state.cluster };
-            let views = member.views.clone();
-            let sponsor = Admission { client, network, transport, views, known, turn: Mutex::default() };
-            presence.set_phase(Phase::Member(Some(Arc::new(sponsor))));
-        }
-        member
-    }
-
-    /// Starts the controllers and the supervisor. `manual` is the directory of a [manual](super::manual) member.
-    pub(super) fn supervised(
-        presence: Arc<Presence>,
-        raft: runtime::Node<M>,
-        options: Options,
-        manual: Option<Arc<Path>>,
-    ) -> Self {
-        let cluster = options.cluster;
-        let transport = match &options.peers {
-            Peers::Managed(transport) => Some(transport.clone()),
-            Peers::None | Peers::External => None,
-        };
-        let controllers = Controllers::start(&raft, options);
-        let views = controllers.views.clone();
-        let (report, stopped) = watch::channel(None);
-        let mut supervisor = JoinSet::new();
-        supervisor.spawn(supervise(
-            presence.clone(),
-            raft.clone(),
-            transport.clone(),
-            controllers,
-            manual,
-            report,
-        ));
-        Self {
-            raft,
-            cluster,
-            transport,
-            presence,
-            had_published: false,
-            views,
-            stopped,
-            _supervisor: supervisor,
-        }
+    /// `any` must run a state machine of type `M`.
+    pub(crate) fn new(any: AnyMember) -> Self {
+        Self { raft: any.raft().clone().retype(), any }
     }
 
     /// Returns the Raft node.
@@ -123,13 +33,13 @@ impl<M: Registry> Member<M> {
     /// Returns the cluster's id.
     #[must_use]
     pub const fn cluster_id(&self) -> u64 {
-        self.cluster
+        self.any.client.cluster
     }
 
     /// Returns the transport, for its statistics, or `None` if the node has no peer port.
     #[must_use]
     pub fn transport(&self) -> Option<Arc<QuicTransport>> {
-        (self.transport.clone()? as Arc<dyn Any + Send + Sync>).downcast().ok()
+        self.any.transport()
     }
 
     /// See [`Node::set_secret`](crate::Node::set_secret).
@@ -137,7 +47,7 @@ impl<M: Registry> Member<M> {
     /// # Errors
     /// If a secret is invalid. The previous ones then stay in effect.
     pub fn set_secret(&self, secrets: &str) -> Result<()> {
-        self.set_credentials(&system::credentials(secrets).map_err(Error::Config)?)
+        self.any.set_secret(secrets)
     }
 
     /// Replaces the certificates while the node runs.
@@ -145,42 +55,24 @@ impl<M: Registry> Member<M> {
     /// # Errors
     /// If they are unusable. The previous ones then stay in effect.
     pub fn set_credentials(&self, credentials: &Credentials) -> Result<()> {
-        let network = self.presence.environment.network.as_ref();
-        network.map_or(Ok(()), |network| network.set_credentials(credentials).map_err(Error::Config))
+        self.any.set_credentials(credentials)
     }
 
     /// Waits until the node has stopped, and returns the reason. Call [`Member::shutdown`] afterwards to release
     /// the port and the directory.
     pub async fn stopped(&self) -> Stopped {
-        // The Raft node wakes its waiters in order, the supervisor first. The channel would wake them at random,
-        // which a simulation could not reproduce.
-        let stopped = self.raft.stopped().await;
-        let reason =
-            self.stopped.clone().wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
-        // There is none if the supervisor was cancelled with its runtime.
-        reason.unwrap_or(Stopped::Runtime(stopped))
+        self.any.stopped().await
     }
 
     /// Stops the node gracefully. On return, the data directory and the port can be used again.
     pub async fn shutdown(&self) {
-        self.raft.shutdown().await;
-        self.stopped().await;
-        self.presence.close().await;
-    }
-
-    pub(crate) fn node_file(&self) -> NodeFile {
-        NodeFile(self.presence.clone())
+        self.any.shutdown().await;
     }
 
     #[doc(hidden)]
     #[must_use]
     pub fn survey(&self) -> Survey {
-        Survey(self.presence.clone())
-    }
-
-    /// Returns a channel that holds the reason once the node has stopped.
-    pub(crate) fn stop_reason(&self) -> watch::Receiver<Option<Stopped>> {
-        self.stopped.clone()
+        self.any.survey()
     }
 
     /// Waits until the node has caught up with a quorum, has published its name and URLs, and votes unless it was added
@@ -189,23 +81,7 @@ impl<M: Registry> Member<M> {
     /// # Errors
     /// If the node stops first.
     pub async fn until_ready(&self) -> Result<(), Stopped> {
-        let (mut views, id) = (self.views.clone(), self.raft.id());
-        let own = self.presence.settings.record(id.0);
-        loop {
-            let ready =
-                views.wait_for(|view| view.as_ref().is_some_and(|it| is_ready(it, self.cluster, &own)));
-            match timeout(REMINDER, ready).await.map(|ready| ready.is_ok()) {
-                Ok(true) => return Ok(()),
-                // The views end when the node stops.
-                Ok(false) => return Err(self.stopped().await),
-                Err(_) => {
-                    let why = self
-                        .presence
-                        .explain(&"this node is waiting to catch up with a quorum of its cluster");
-                    warn!(node = %id, "{why}");
-                }
-            }
-        }
+        self.any.until_ready().await
     }
 
     /// Like [`Member::until_ready`] for a new member. For one that has been ready before, it returns at once, also
@@ -214,129 +90,12 @@ impl<M: Registry> Member<M> {
     /// # Errors
     /// If the node stops first.
     pub async fn until_joined(&self) -> Result<(), Stopped> {
-        let status = self.raft.status().await;
-        if self.had_published && status.is_ok_and(|it| has_joined(&it.raft.membership, self.raft.id())) {
-            return Ok(());
-        }
-        self.until_ready().await
+        self.any.until_joined().await
     }
-}
-
-/// Returns whether `view` shows that the node that is configured as `own` may serve.
-fn is_ready(view: &View, cluster: u64, own: &Record) -> bool {
-    let is_published =
-        |listed: &Record| listed.version > 0 && (own.name.is_empty() || !listed.name.is_empty());
-    let has_joined = view.is_committed && has_joined(&view.raft, NodeId(own.id));
-    view.current && has_joined && view.member(cluster, own.id).is_some_and(is_published)
-}
-
-/// Returns whether `id` is a member that is not waiting for its promotion.
-fn has_joined(membership: &Membership, id: NodeId) -> bool {
-    let is_being_promoted = !membership.outgoing().is_empty() && !membership.outgoing().contains(&id);
-    membership.contains(id) && !membership.joining().contains(&id) && !is_being_promoted
-}
-
-/// Makes the controllers store the members in the node file, and dial only those that this node may contact.
-fn keep_addresses(options: &mut Options, presence: &Arc<Presence>) {
-    let (saver, filter, saved) = (presence.clone(), presence.clone(), Arc::new(Notify::new()));
-    if presence.lock().has_moved {
-        // The members from before the move must be recorded before the list shows the move.
-        let saved = saved.clone();
-        options.publish_after = Some(Box::pin(async move { saved.notified().await }));
-    }
-    options.save = Some(Arc::new(move |members| {
-        let (presence, saved) = (saver.clone(), saved.clone());
-        Box::pin(async move { presence.remember(members).await.map(|()| saved.notify_one()) })
-    }));
-    options.may_dial = Some(Arc::new(move |id, url| {
-        Address::parse(url).is_ok_and(|address| filter.may_contact(id, &address))
-    }));
 }
 
 impl<M: Registry> fmt::Debug for Member<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Member")
-            .field("cluster", &ClusterId(self.cluster))
-            .field("raft", &self.raft)
-            .finish_non_exhaustive()
-    }
-}
-
-/// Write access to the part of the node file that belongs to the state machine.
-pub(crate) struct NodeFile(Arc<Presence>);
-
-impl NodeFile {
-    pub(crate) async fn update_recorded_hash(
-        &self,
-        update: impl FnOnce(&mut Option<RecordedHash>),
-    ) -> io::Result<()> {
-        self.0.update(|state| update(&mut state.recorded_hash)).await
-    }
-}
-
-/// Runs until the node stops or must be stopped, and reports why.
-async fn supervise<M: Registry>(
-    presence: Arc<Presence>,
-    raft: runtime::Node<M>,
-    transport: Option<Arc<dyn PeerControl>>,
-    controllers: Controllers,
-    manual: Option<Arc<Path>>,
-    report: watch::Sender<Option<Stopped>>,
-) {
-    let reason = tokio::select! {
-        biased;
-        stopped = raft.stopped() => match (raft.state_mismatch(), &stopped.why) {
-            (Some(StateMismatch::Lost { .. }), _) if manual.is_none() => Stopped::LostState(raft.id()),
-            (None, StopReason::Storage(why)) => {
-                Stopped::Runtime(runtime::Stopped { why: StopReason::Storage(presence.explain(why).into()) })
-            }
-            _ => Stopped::Runtime(stopped),
-        },
-        expelled = controllers.expelled() => match &manual {
-            Some(dir) => manual::stop_reason(dir, raft.id(), expelled),
-            None => Stopped::Removed(raft.id()),
-        },
-        reason = patrol::run(&presence, &raft, transport.as_deref(), &controllers) => reason,
-    };
-    if manual.is_none() && !matches!(reason, Stopped::Runtime(_)) {
-        warn!("{reason}");
-    }
-    presence.set_phase(Phase::Busy(0));
-    report.send_replace(Some(reason));
-    drop(controllers);
-    raft.shutdown().await;
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_core::MembershipParts;
-
-    use super::*;
-    use crate::members::MemberList;
-
-    /// A promotion usually precedes the publication, so tests on a cluster do not reach these states.
-    #[test]
-    fn a_published_node_is_ready_only_once_its_promotion_is_complete() {
-        let own = Record { id: 2, name: "b".into(), version: 2, ..Record::default() };
-        let view = |[voters, outgoing, learners, joining]: [&[u64]; 4]| {
-            let [voters, outgoing, learners, joining] =
-                [voters, outgoing, learners, joining].map(|ids| ids.iter().copied().map(NodeId).collect());
-            let raft = MembershipParts { voters, outgoing, learners, joining, ..MembershipParts::default() };
-            let list = MemberList { cluster: 7, members: vec![own.clone()], ..MemberList::default() };
-            View { current: true, list, raft: raft.try_into().unwrap(), is_committed: true }
-        };
-        let voter = view([&[1, 2], &[], &[], &[]]);
-        let mut unnamed = voter.clone();
-        unnamed.list.members[0].name.clear();
-        for (state, view, expected) in [
-            ("joining", view([&[1], &[], &[2], &[2]]), false),
-            ("joint", view([&[1, 2], &[1], &[], &[]]), false),
-            ("uncommitted", View { is_committed: false, ..voter.clone() }, false),
-            ("unnamed", unnamed, false),
-            ("voter", voter, true),
-            ("learner", view([&[1], &[], &[2], &[]]), true),
-        ] {
-            assert_eq!(is_ready(&view, 7, &own), expected, "{state}");
-        }
+        self.any.fmt(f)
     }
 }

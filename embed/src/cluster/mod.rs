@@ -5,7 +5,8 @@
 //!
 //! | Module | Job |
 //! | --- | --- |
-//! | `start` | Opens the store, or obtains an identity and creates one, and starts Raft |
+//! | `start` | Obtains a store and an identity, and starts Raft |
+//! | `store` | Opens or creates the store, and tells whether it is lost |
 //! | `decide` | The rules by which a node without a store forms or joins a cluster. No I/O |
 //! | `enter` | Probes the peers and carries out those decisions |
 //! | `restore` | Creates the store from a backup instead |
@@ -15,7 +16,7 @@
 //! | `rival` | Decides which of two clusters that have met goes on serving (decision 42) |
 //! | `contenders` | Keeps nodes that were restored separately from serving apart, once they have met |
 //! | `presence`, `respond` | This node's durable state and phase, and its answers to peers |
-//! | `member`, `patrol` | The running node, and its checks on its peers |
+//! | `member`, `running`, `patrol` | The running node's handle, its tasks, and its checks on its peers |
 //! | `survey` | Asks the other members for their clocks and commit indexes |
 //! | `wall_clock`, `reading` | Confirm the time with those clocks (decision 48) |
 //! | `protocol`, `state`, `address` | Messages, the node file, and peer addresses |
@@ -35,9 +36,11 @@ mod reading;
 mod respond;
 mod restore;
 mod rival;
+mod running;
 mod sponsor;
 mod start;
 mod state;
+mod store;
 mod survey;
 pub(crate) mod system;
 mod wall_clock;
@@ -60,10 +63,10 @@ pub use crate::env::environment;
 #[doc(hidden)]
 pub use manual::{FirstStart, Manual};
 pub use member::Member;
-pub(crate) use member::{NodeFile, REMINDER};
 pub(crate) use protocol::JOIN_TIMEOUT;
 pub(crate) use reading::CLOCK_TOLERANCE;
-pub(crate) use start::start;
+pub(crate) use running::{AnyMember, NodeFile, REMINDER};
+pub(crate) use start::{RaftBuilder, Start};
 #[doc(hidden)]
 pub use survey::Survey;
 #[doc(hidden)]

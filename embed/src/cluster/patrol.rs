@@ -4,7 +4,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use quorate_core::NodeId;
-use quorate_runtime_tokio::Node;
 use quorate_transport_quic::ClusterId;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
@@ -21,8 +20,8 @@ use super::{
 use crate::{
     error::Stopped,
     members::{
-        Controllers, Link, PeerControl, Record, Registry,
-        control::{leader, view::View},
+        Controllers, Link, PeerControl, Record,
+        control::{Client, view::View},
     },
 };
 
@@ -35,9 +34,9 @@ const LEADERLESS: Duration = Duration::from_secs(10);
 const REMINDER: Duration = Duration::from_secs(600);
 
 /// Runs until the node must stop, and records the reason in the node file.
-pub(super) async fn run<M: Registry>(
+pub(super) async fn run(
     presence: &Presence,
-    raft: &Node<M>,
+    client: &Client,
     transport: Option<&dyn PeerControl>,
     controllers: &Controllers,
 ) -> Stopped {
@@ -48,11 +47,12 @@ pub(super) async fn run<M: Registry>(
     loop {
         let next = Instant::now() + INTERVAL;
         let view = controllers.views.borrow().clone();
-        let view = view.filter(|view| view.current && view.list.cluster == cluster && leader(raft).is_some());
+        let view =
+            view.filter(|view| view.current && view.list.cluster == cluster && client.leader().is_some());
         let mut targets = presence.contacts();
         if let Some(view) = &view {
             controllers.hints.send_if_modified(|hints| !std::mem::take(hints).is_empty());
-            measure(presence, raft, view).await;
+            measure(presence, client, view).await;
             let links = transport.links();
             let is_up = |member: &&Record| links.contains(&(NodeId(member.id), Link::Up));
             targets.retain(|peer| !view.list.members.iter().filter(is_up).any(|it| peer.belongs_to(it)));
@@ -64,7 +64,7 @@ pub(super) async fn run<M: Registry>(
             return stop(presence, copy, |state| state.is_copy = true).await;
         }
         if let Some(view) = &view {
-            measure(presence, raft, view).await;
+            measure(presence, client, view).await;
             if let Some(defeat) = rival::find_defeat(presence, &answers) {
                 return stop(presence, defeat.reason, |state| state.rival = Some(defeat.rival)).await;
             }
@@ -77,12 +77,12 @@ pub(super) async fn run<M: Registry>(
 
         // A node that was removed before it received any entry can learn that in no other way.
         let is_joining =
-            controllers.views.borrow().as_ref().is_some_and(|view| !view.raft.contains(raft.id()));
+            controllers.views.borrow().as_ref().is_some_and(|view| !view.raft.contains(client.node.id()));
         if is_joining && statuses(&answers).any(|(_, status)| status.is_caller_removed) {
-            return Stopped::Removed(raft.id());
+            return Stopped::Removed(client.node.id());
         }
 
-        if leader(raft).is_none() {
+        if client.leader().is_none() {
             let hints = hints(&state, &answers);
             controllers.hints.send_if_modified(|known| std::mem::replace(known, hints) != *known);
         }
@@ -112,10 +112,10 @@ async fn stop(presence: &Presence, reason: Stopped, record: impl FnOnce(&mut Sta
     reason
 }
 
-async fn measure<M: Registry>(presence: &Presence, raft: &Node<M>, view: &View) {
+async fn measure(presence: &Presence, client: &Client, view: &View) {
     let (cluster, mut has_writes) = (view.list.cluster, presence.lock().measured.has_writes);
     if !has_writes {
-        let Ok(read) = raft.inspect(move |machine| machine.has_accepted_writes(cluster)).await else {
+        let Ok(read) = client.inspect(move |machine| machine.has_accepted_writes(cluster)).await else {
             return;
         };
         has_writes = read;

@@ -4,7 +4,8 @@
 //! is. Of two nodes that try this at once, at most one succeeds. A node claims to be empty only after it has looked at
 //! its disk, so the restored store keeps the others from restoring, also across crashes.
 
-use quorate_core::{NodeId, StateMachine};
+use quorate_core::NodeId;
+use quorate_runtime_tokio::AnyMachine;
 use quorate_storage_redb::{ArchiveReader, Identity};
 use quorate_transport_quic::ClusterId;
 use tracing::info;
@@ -35,7 +36,7 @@ pub(super) fn check_origin(presence: &Presence, backup: &Verified) -> Result<()>
 pub(super) async fn restore_or_join(
     presence: &Presence,
     backup: &Verified,
-    machine: impl StateMachine,
+    machine: AnyMachine,
 ) -> Result<()> {
     let archive = backup.check_with(machine).await?;
     presence.lock().restores = backup.fingerprint;

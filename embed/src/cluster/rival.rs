@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_runtime_tokio::{Node, ReadError};
+use quorate_runtime_tokio::ReadError;
 use quorate_transport_quic::ClusterId;
 use tracing::warn;
 
@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     error::{Result, Stopped},
-    members::Registry,
+    members::control::Client,
 };
 
 /// A peer to whose cluster this node must yield.
@@ -39,11 +39,11 @@ pub(super) fn find_defeat(presence: &Presence, answers: &[Answer]) -> Option<Def
 
 /// Runs before a start returns, so that no client can write meanwhile. Returns `None` once the node may serve, or
 /// its new state once another cluster has admitted it.
-pub(super) async fn settle<M: Registry>(presence: &Presence, raft: &Node<M>) -> Result<Option<State>> {
+pub(super) async fn settle(presence: &Presence, client: &Client) -> Result<Option<State>> {
     let (mut waiting, cluster) = (Waiting::begin(&presence.settings), presence.state().cluster);
     // A node that needs a quorum to know its cluster's standing leaves the comparison to the patrol.
-    let members = raft.status().await.ok().map(|status| status.raft.membership);
-    let members = members.filter(|it| it.voters() == [raft.id()] && it.outgoing().is_empty());
+    let members = client.node.status().await.ok().map(|status| status.raft.membership);
+    let members = members.filter(|it| it.voters() == [client.node.id()] && it.outgoing().is_empty());
     loop {
         let recorded = presence.state().rival.and_then(|rival| Address::parse(&rival.address).ok());
         let recorded = recorded.filter(|peer| presence.may_contact(0, peer));
@@ -56,7 +56,7 @@ pub(super) async fn settle<M: Registry>(presence: &Presence, raft: &Node<M>) -> 
             break;
         }
         if let Some(members) = &members {
-            let has_writes = match raft.read(move |machine| machine.has_accepted_writes(cluster)).await {
+            let has_writes = match client.read(move |machine| machine.has_accepted_writes(cluster)).await {
                 Ok(has_writes) => has_writes,
                 // The member reports why it has stopped.
                 Err(ReadError::Stopped(_)) => return Ok(None),

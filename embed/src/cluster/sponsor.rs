@@ -15,17 +15,17 @@ use super::{
 use crate::{
     env::Network,
     members::{
-        Change, Kind, Link, MemberList, PeerControl, Record, Registry,
+        Change, Kind, Link, MemberList, PeerControl, Record,
         control::{
-            Client, leader,
+            Client,
             view::{View, Views},
             without_address,
         },
     },
 };
 
-pub(super) struct Admission<M: Registry> {
-    pub(super) client: Client<M>,
+pub(super) struct Admission {
+    pub(super) client: Client,
     pub(super) network: Arc<dyn Network>,
     pub(super) transport: Arc<dyn PeerControl>,
     pub(super) views: Views,
@@ -35,9 +35,9 @@ pub(super) struct Admission<M: Registry> {
     pub(super) turn: Mutex<()>,
 }
 
-impl<M: Registry> Sponsor for Admission<M> {
+impl Sponsor for Admission {
     fn has_leader(&self) -> bool {
-        leader(&self.client.node).is_some()
+        self.client.leader().is_some()
     }
 
     fn is_sole_voter(&self) -> bool {
@@ -62,9 +62,11 @@ impl<M: Registry> Sponsor for Admission<M> {
     }
 
     fn confirm_removal(&self, id: u64, address: Address) -> BoxFuture<Option<bool>> {
-        let (node, cluster) = (self.client.node.clone(), self.client.cluster);
-        let read = move |machine: &M| is_gone(machine.member_list(), cluster, id, &address);
-        Box::pin(async move { node.read(read).await.ok() })
+        let client = self.client.clone();
+        let cluster = client.cluster;
+        Box::pin(async move {
+            client.read(move |machine| is_gone(machine.member_list(), cluster, id, &address)).await.ok()
+        })
     }
 
     fn admit(self: Arc<Self>, join: Join) -> BoxFuture<Result<Welcome, Refusal>> {
@@ -81,7 +83,7 @@ fn is_gone(list: &MemberList, cluster: u64, id: u64, address: &Address) -> bool 
     list.was_removed(cluster, id) && !list.members.iter().any(|member| address.belongs_to(member))
 }
 
-impl<M: Registry> Admission<M> {
+impl Admission {
     async fn run(&self, join: Join) -> Result<Welcome, Refusal> {
         let (client, node) = (&self.client, &self.client.node);
         let record = join.record.filter(|record| record.version > 0).ok_or("the request has no record")?;
@@ -90,7 +92,7 @@ impl<M: Registry> Admission<M> {
             return Err("it belongs to another cluster".into());
         }
         let version = record.version;
-        let read = node.read(move |machine| (machine.member_list().clone(), machine.check_joiner(version)));
+        let read = client.read(move |machine| (machine.member_list().clone(), machine.check_joiner(version)));
         let (list, is_supported) = read.await?;
         is_supported.map_err(|why| Refusal { why, is_final: true })?;
         if list.cluster != client.cluster || without_address(&list, &self.known).is_some() {
@@ -124,7 +126,7 @@ impl<M: Registry> Admission<M> {
                 reserved = Some(id);
             } else if kind == Kind::AddLearner
                 && holders.len() == 1
-                && node.inspect(M::can_replace_learner).await?
+                && client.inspect(|machine| machine.can_replace_learner()).await?
             {
                 // After a separate removal, an interrupted attempt would leave no trace that the node must not vote.
                 info!(node = %node.id(), "replacing node {id}, because the learner at {address} has lost its state");
@@ -143,7 +145,7 @@ impl<M: Registry> Admission<M> {
         client.propose(0, Change::Claim(Record { id: id.0, ..record })).await?;
         info!(node = %node.id(), "admitted node {id} at {address}");
 
-        let mut members = node.inspect(|machine| machine.member_list().members.clone()).await?;
+        let mut members = client.inspect(|machine| machine.member_list().members.clone()).await?;
         // This node may have started with a new address that it has not published yet.
         if let Some(own) = self.known.iter().find(|known| known.id == node.id().0) {
             members.iter_mut().filter(|member| member.id == own.id).for_each(|member| member.clone_from(own));

@@ -9,8 +9,8 @@ use std::{
     thread,
 };
 
-use quorate_core::{Frozen, Sink, SnapshotReader as _, StateError, StateMachine};
-use quorate_runtime_tokio::{self as runtime, FreezeError, SnapshotSource};
+use quorate_core::{Frozen, Sink, SnapshotReader as _, StateError, StateMachine as _};
+use quorate_runtime_tokio::{self as runtime, AnyMachine, FreezeError, SnapshotSource};
 use quorate_storage_redb::{ArchiveHeader, ArchiveReader, ArchiveWriter, Identity};
 use tokio::{runtime::Handle, task::spawn_blocking};
 
@@ -21,19 +21,15 @@ use crate::{
 };
 
 /// Saves the state of the cluster with the id `cluster` as `file`, which must not exist.
-pub(crate) async fn save<M: StateMachine>(
-    raft: &runtime::Node<M>,
-    cluster: u64,
-    file: PathBuf,
-) -> Result<()> {
+pub(crate) async fn save(raft: &runtime::Node<AnyMachine>, cluster: u64, file: PathBuf) -> Result<()> {
     let file = blocking(move || refuse_existing(&file).map(|()| file)).await?;
     let (header, state) = freeze(raft, cluster).await?;
     blocking(move || write_verified(&file, &header, &*state)?.publish_new(&file)).await
 }
 
 /// Returns a state with every write that any node has acknowledged.
-pub(crate) async fn freeze<M: StateMachine>(
-    raft: &runtime::Node<M>,
+pub(crate) async fn freeze(
+    raft: &runtime::Node<AnyMachine>,
     cluster: u64,
 ) -> Result<(ArchiveHeader, Box<dyn Frozen>)> {
     let (snapshot, state) = raft.freeze().await.map_err(|error| match error {
@@ -107,7 +103,7 @@ impl Verified {
     }
 
     /// Checks that `machine` can load the state, and returns the archive.
-    pub(crate) async fn check_with(&self, mut machine: impl StateMachine) -> Result<ArchiveReader> {
+    pub(crate) async fn check_with(&self, mut machine: AnyMachine) -> Result<ArchiveReader> {
         let path = self.path.clone();
         let mut check = move || {
             let advice = "Restore it with the application that wrote it, in the same or a later release";

@@ -6,11 +6,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{NodeId, RoleKind, StateMachine};
-use quorate_runtime_tokio::{Agreement, BoxFuture};
-use tokio::time::timeout;
+use quorate_core::NodeId;
+use quorate_runtime_tokio::BoxFuture;
 
-use crate::{error::Stopped, node::divergence::NodeShared};
+use crate::error::Result;
 
 const SHUT_DOWN: &str = "the node was shut down";
 
@@ -76,7 +75,7 @@ pub struct Status {
 }
 
 impl Status {
-    const fn without_node(role: Role, problem: String) -> Self {
+    pub(crate) const fn without_node(role: Role, problem: String) -> Self {
         Self {
             role,
             leader: None,
@@ -147,7 +146,7 @@ impl Health {
     }
 
     /// Runs a start, and records its outcome, also if it is cancelled.
-    pub(crate) async fn track<T>(&self, start: impl Future<Output = crate::Result<T>>) -> crate::Result<T> {
+    pub(crate) async fn track<T>(&self, start: impl Future<Output = Result<T>>) -> Result<T> {
         struct Outcome<'a>(&'a Health, Stage);
 
         impl Drop for Outcome<'_> {
@@ -171,64 +170,5 @@ impl Health {
 impl fmt::Debug for Health {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Health").finish_non_exhaustive()
-    }
-}
-
-impl<M: StateMachine> Probe for NodeShared<M> {
-    fn is_running(&self) -> bool {
-        self.stop_reason().is_none()
-    }
-
-    fn is_ready(self: Arc<Self>) -> BoxFuture<bool> {
-        Box::pin(async move {
-            let read = timeout(self.policy.tick, self.raft.read(|_| ())).await;
-            let is_outvoted = self.outvoted_at(&self.agreement()).is_some();
-            read == Ok(Ok(())) && (!is_outvoted || self.has_arbitrary_hash().await)
-        })
-    }
-
-    fn status(self: Arc<Self>) -> BoxFuture<Status> {
-        Box::pin(async move {
-            let version = Some(self.monitor.version());
-            if let Some(reason) = self.stop_reason() {
-                let is_diverged = matches!(reason, Stopped::Diverged { .. });
-                return Status {
-                    version,
-                    is_diverged,
-                    ..Status::without_node(Role::Stopped, reason.to_string())
-                };
-            }
-            let progress = *self.raft.progress().borrow();
-            let leader = progress.leadership.leader;
-            let commit = match leader {
-                Some(leader) if leader == self.raft.id() => Some(progress.commit),
-                // A follower's own commit index ends with its log, however far behind that is.
-                Some(leader) => {
-                    timeout(self.policy.tick / 2, self.survey.commit_of(leader)).await.ok().flatten()
-                }
-                None => None,
-            };
-            let applied = self.raft.progress().borrow().applied;
-            let Agreement { confirmed, disputed, .. } = self.agreement();
-            let is_comparable = self.monitor.comparable_since().is_some_and(|since| disputed >= since);
-            let is_diverged = is_comparable && disputed > confirmed && !self.has_arbitrary_hash().await;
-            let backups = self.backups.borrow().clone();
-            let problems = self.clock_problem().into_iter().chain(backups.problem());
-
-            Status {
-                role: match progress.leadership.role {
-                    RoleKind::Follower => Role::Follower,
-                    RoleKind::PreCandidate | RoleKind::Candidate => Role::Candidate,
-                    RoleKind::Leader => Role::Leader,
-                },
-                leader,
-                lag: commit.map(|commit| commit.0.saturating_sub(applied.0)),
-                version,
-                is_diverged,
-                clock_skew: self.clock_skew(),
-                problem: problems.reduce(|first, second| format!("{first}; {second}")),
-                is_backup_overdue: backups.is_overdue(),
-            }
-        })
     }
 }

@@ -17,8 +17,14 @@ pub(crate) mod partial;
 mod random;
 pub(crate) mod state_dir;
 
+use std::pin::Pin;
+
 pub(crate) use environment::{Clock, Disk, Environment, Handler, Network, Random, StateDir};
 pub(crate) use health::Probe;
 pub use health::{Health, Role, Status};
 pub(crate) use machine::{MachineContext, RecordedHash};
 pub(crate) use random::SystemRandom;
+
+/// A future that a function without type parameters has boxed. It is compiled once, in this crate, whereas an
+/// `async fn` is compiled again in each crate that awaits it.
+pub(crate) type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

@@ -15,7 +15,7 @@ pub(crate) const BYTES: usize = 1 + 6 * 8;
 pub(crate) const DEPOSED: &[u8] = &[ENVELOPE];
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(crate) struct Envelope {
+pub struct Envelope {
     /// The only term in which the command may be applied, or 0 for any.
     pub(crate) fence: u64,
     /// The proposer's confirmed wall-clock time in µs since the Unix epoch, or 0.

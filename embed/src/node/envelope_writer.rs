@@ -12,17 +12,17 @@ use crate::{
     state::Monitor,
 };
 
-pub(crate) struct EnvelopeWriter {
+pub(super) struct EnvelopeWriter {
     survey: Survey,
     monitor: Arc<Monitor>,
-    pub(crate) clock: WallClock,
+    pub(super) clock: WallClock,
     /// Whether all commands get an envelope, and not only fenced ones.
-    pub(crate) uses_context: bool,
+    pub(super) uses_context: bool,
 }
 
 /// The time for an envelope. Only [`EnvelopeWriter::time`] creates one, so no command can be sent with an unconfirmed time.
 #[derive(Clone, Copy)]
-pub(crate) struct ConfirmedTime {
+pub(super) struct ConfirmedTime {
     /// `None` if commands [need no time](EnvelopeWriter::needs_time).
     wall: Option<Duration>,
     /// How often the replicated clock had been reset when the time was confirmed.
@@ -30,17 +30,17 @@ pub(crate) struct ConfirmedTime {
 }
 
 impl EnvelopeWriter {
-    pub(crate) fn new(survey: Survey, monitor: Arc<Monitor>, uses_context: bool) -> Self {
+    pub(super) fn new(survey: Survey, monitor: Arc<Monitor>, uses_context: bool) -> Self {
         Self { clock: WallClock::new(survey.clone()), survey, monitor, uses_context }
     }
 
     /// Returns whether the application can read the time, and all members can read an envelope.
-    pub(crate) fn needs_time(&self) -> bool {
+    pub(super) fn needs_time(&self) -> bool {
         self.uses_context && self.monitor.formats() == Formats::All
     }
 
     /// Returns `None` if a command must wait for [`EnvelopeWriter::until_confirmed`].
-    pub(crate) fn time(&self) -> Option<ConfirmedTime> {
+    pub(super) fn time(&self) -> Option<ConfirmedTime> {
         if !self.needs_time() {
             return Some(ConfirmedTime { wall: None, resets: 0 });
         }
@@ -51,13 +51,13 @@ impl EnvelopeWriter {
         Some(ConfirmedTime { wall: Some(wall), resets })
     }
 
-    pub(crate) async fn until_confirmed(&self) {
+    pub(super) async fn until_confirmed(&self) {
         let (_, last_reset) = self.monitor.stopwatch.resets();
         self.clock.until_confirmed(last_reset).await;
     }
 
     /// Adds an envelope if the application needs one and all members can read it.
-    pub(crate) fn seal(&self, contents: Bytes, time: ConfirmedTime) -> Bytes {
+    pub(super) fn seal(&self, contents: Bytes, time: ConfirmedTime) -> Bytes {
         if time.wall.is_some() {
             return self.enclose(&contents, Term(0), time);
         }
@@ -65,14 +65,14 @@ impl EnvelopeWriter {
     }
 
     /// Adds an envelope. A `fence` of 0 admits every term.
-    pub(crate) fn enclose(&self, contents: &[u8], fence: Term, time: ConfirmedTime) -> Bytes {
+    pub(super) fn enclose(&self, contents: &[u8], fence: Term, time: ConfirmedTime) -> Bytes {
         let wall = u64::try_from(time.wall.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
         let envelope = Envelope { fence: fence.0, wall, seed: self.survey.random(), ..Envelope::default() };
         envelope.after_resets(time.resets).seal(contents)
     }
 
     /// Keeps the time confirmed, so that commands rarely wait for it. Never returns.
-    pub(crate) async fn keep_surveying(&self, pause: Duration) {
+    pub(super) async fn keep_surveying(&self, pause: Duration) {
         loop {
             sleep(pause).await;
             if self.time().is_none() {

@@ -7,8 +7,8 @@ use quorate_core::Term;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::{Node, divergence::NodeShared};
-use crate::{error::Stopped, format::Formats, state::Typed};
+use super::{Node, shared::NodeShared};
+use crate::{env::Boxed, error::Stopped, format::Formats, state::Typed};
 
 impl<S: Typed> Node<S> {
     /// Runs `task` each time that this node becomes the leader, and cancels it when that leadership ends. Returns once
@@ -57,20 +57,10 @@ impl<S: Typed> Node<S> {
                 tokio::select! {
                     biased;
                     stopped = node.stopped() => return stopped,
-                    () = node.until_term_as_leader_is_not(term) => {}
+                    () = node.shared().until_term_as_leader_is_not(term) => {}
                     () = node.lead(term, &mut task) => {}
                 }
             }
-        }
-    }
-
-    async fn until_term_as_leader_is_not(&self, term: Option<Term>) {
-        loop {
-            let changed = self.raft().leader_changed();
-            if self.shared().term_as_leader() != term {
-                return;
-            }
-            changed.await;
         }
     }
 
@@ -82,7 +72,7 @@ impl<S: Typed> Node<S> {
     {
         let Some(term) = term else { return pending().await };
         loop {
-            if self.has_settled(term).await {
+            if self.shared().has_settled(term).await {
                 match task(self.fenced(term)).await {
                     Ok(()) => break,
                     Err(error) => {
@@ -94,13 +84,26 @@ impl<S: Typed> Node<S> {
         }
         pending::<()>().await;
     }
+}
+
+impl NodeShared {
+    async fn until_term_as_leader_is_not(&self, term: Option<Term>) {
+        loop {
+            let changed = self.raft.leader_changed();
+            if self.term_as_leader() != term {
+                return;
+            }
+            changed.await;
+        }
+    }
 
     /// Returns `true` once all that earlier tasks have proposed is applied, or never will be.
-    async fn has_settled(&self, term: Term) -> bool {
-        let NodeShared { monitor, submitter, .. } = self.shared();
-        let deadline = Instant::now() + submitter.limits().timeout;
-        // A read would not wait for a command of this term that has yet to be committed.
-        monitor.formats() == Formats::All
-            && submitter.submit_fenced(Bytes::new(), term, deadline).await.is_ok()
+    fn has_settled(&self, term: Term) -> Boxed<'_, bool> {
+        Box::pin(async move {
+            let deadline = Instant::now() + self.submitter.limits().timeout;
+            // A read would not wait for a command of this term that has yet to be committed.
+            self.monitor.formats() == Formats::All
+                && self.submitter.submit_fenced(Bytes::new(), term, deadline).await.is_ok()
+        })
     }
 }

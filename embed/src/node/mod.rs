@@ -1,42 +1,51 @@
 //! [`Node`]: the application's handle to a running cluster member.
+//!
+//! Only that handle knows the application's types. The rest works on bytes, and is compiled once.
+//!
+//! | Module | Job |
+//! | --- | --- |
+//! | `any`, `membership` | Start a node's tasks, and carry out the handle's calls |
+//! | `shared` | What the handles and the tasks share |
+//! | `submit`, `entry_sender`, `envelope_writer` | Batch commands, and get each entry into the log exactly once |
+//! | `startup`, `versions` | Prepare to serve; propose the initial state and the switch to a new version |
+//! | `divergence` | Records and compares the state's hash |
+//! | `ticks`, `skew` | Drive the replicated clock; report and correct its error |
+//! | `leader`, `status`, `backup` | Tasks on the leader, health checks, and backups |
 
+mod any;
 pub(crate) mod backup;
-pub(crate) mod divergence;
+mod divergence;
+mod entry_sender;
 mod envelope_writer;
 mod leader;
+mod membership;
+mod shared;
 mod skew;
-pub(crate) mod submit;
+mod startup;
+mod status;
+mod submit;
+mod ticks;
+mod versions;
 
-use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+use std::{fmt, path::PathBuf, sync::Arc};
 
-use bytes::Bytes;
 use quorate_core::{Index, NodeId, Term};
 use quorate_runtime_tokio as runtime;
 use quorate_transport_quic::Credentials;
-use tokio::{
-    sync::watch,
-    task::JoinSet,
-    time::{Instant, timeout, timeout_at},
-};
+use tokio::time::Instant;
 
 use crate::{
-    cluster::{Member, address::Address},
-    env::{Health, Probe, Status, backup_file},
-    error::{Error, Result, Stopped},
-    members::{
-        Kind, Registry as _,
-        control::{Client, UpdateError},
-    },
-    replica::{Release, Replica},
-    state::{Events, Monitor, Replicate, events::Topic, replicate::Reading},
+    env::{Probe as _, Status},
+    error::{Result, Stopped},
+    replica::Replica,
+    state::{Adapter as _, Events, Reading, Replicate, events::Topic},
 };
-use backup::Schedule;
-use divergence::{NodeShared, Policy};
-use envelope_writer::EnvelopeWriter;
-use submit::{Limits, Submitter};
+use shared::NodeShared;
 
-/// How long a membership call waits before it reports an unknown outcome.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) use any::{AnyNode, Options};
+pub use membership::MemberInfo;
+pub(crate) use shared::Policy;
+pub(crate) use submit::{Limits, entry_overhead};
 
 /// A running member of a cluster. Every call works on every node, leader or not.
 ///
@@ -49,97 +58,28 @@ pub struct Node<S: Replicate> {
 }
 
 struct Inner<S: Replicate> {
-    member: Member<Replica<S::Machine>>,
-    shared: Arc<NodeShared<S::Machine>>,
+    raft: runtime::Node<Replica<S::Machine>>,
+    any: AnyNode,
     events: Topic<S::Event>,
-    _tasks: JoinSet<()>,
-}
-
-/// The settings that a node needs once its member runs.
-pub(crate) struct Options {
-    pub(crate) policy: Policy,
-    pub(crate) limits: Limits,
-    /// The hash of the state with which this node was started.
-    pub(crate) initial_hash: Option<u64>,
-    pub(crate) backups: Option<Schedule>,
-    pub(crate) health: Health,
-}
-
-/// One entry of [`Node::members`].
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct MemberInfo {
-    /// The id that the cluster assigned. A node that replaces itself gets a new one.
-    pub id: NodeId,
-    /// See [`Builder::name`](crate::Builder::name). Empty until the member has started.
-    pub name: String,
-    /// Where peers reach the member, as `host:port`.
-    pub address: Option<String>,
-    /// `false` for a learner.
-    pub is_voter: bool,
-    /// The [`VERSION`](crate::App::VERSION) that the member last started with, or `None` until it has started.
-    pub version: Option<u32>,
 }
 
 impl<S: Replicate> Node<S> {
-    /// Waits until `member` may serve, and shuts it down if it stops first.
-    pub(crate) async fn start(
-        member: Member<Replica<S::Machine>>,
-        monitor: Arc<Monitor>,
-        events: Topic<S::Event>,
-        options: &Options,
-    ) -> Result<Self, Stopped> {
-        let Options { policy, limits, initial_hash, ref health, .. } = *options;
-        let raft = member.raft().clone();
-        let envelopes = EnvelopeWriter::new(member.survey(), monitor.clone(), S::TAKES_ENVELOPES);
-        let (report, backups) = watch::channel(backup::Progress::default());
-        let shared = Arc::new(NodeShared {
-            submitter: Submitter::new(raft.clone(), S::TAKES_BATCHES, limits, envelopes),
-            raft: raft.clone(),
-            monitor,
-            file: member.node_file(),
-            survey: member.survey(),
-            policy,
-            stopped: member.stop_reason(),
-            backups,
-            is_hash_arbitrary: false.into(),
-        });
-        health.attach(Arc::<NodeShared<S::Machine>>::downgrade(&shared));
-        let ready = async {
-            health.waiting("it has yet to catch up with a quorum of its cluster");
-            member.until_ready().await?;
-            health.waiting("it has yet to agree with a quorum on its version and state");
-            tokio::select! {
-                biased;
-                stopped = member.stopped() => Err(stopped),
-                () = shared.prepare(initial_hash) => Ok(()),
-            }
-        };
-        if let Err(stopped) = ready.await {
-            member.shutdown().await;
-            return Err(shared.monitor.fault().cloned().unwrap_or(stopped));
-        }
-        let mut tasks = JoinSet::new();
-        tasks.spawn(shared.clone().watch());
-        if let Some(schedule) = options.backups.clone() {
-            let cluster = member.cluster_id();
-            tasks.spawn(async move {
-                tokio::select! {
-                    biased;
-                    _ = raft.stopped() => {}
-                    () = schedule.run(&raft, cluster, report) => {}
-                }
-            });
-        }
-        Ok(Self { inner: Arc::new(Inner { member, shared, events, _tasks: tasks }), fence: None })
+    /// `any` must run a replica of `S`.
+    pub(crate) fn new(any: AnyNode, events: Topic<S::Event>) -> Self {
+        let raft = any.shared.raft.clone().retype();
+        Self { inner: Arc::new(Inner { raft, any, events }), fence: None }
     }
 
-    pub(crate) fn shared(&self) -> &NodeShared<S::Machine> {
-        &self.inner.shared
+    fn any(&self) -> &AnyNode {
+        &self.inner.any
+    }
+
+    fn shared(&self) -> &Arc<NodeShared> {
+        &self.inner.any.shared
     }
 
     /// Returns a handle whose commands are applied only in entries of `term`.
-    pub(crate) fn fenced(&self, term: Term) -> Self {
+    fn fenced(&self, term: Term) -> Self {
         Self { inner: self.inner.clone(), fence: Some(term) }
     }
 
@@ -154,20 +94,13 @@ impl<S: Replicate> Node<S> {
     /// After [`Error::Unknown`], the command may or may not be applied. After [`Error::Reply`] it was applied.
     /// After any other error it was not.
     pub async fn propose(&self, command: S::Command) -> Result<S::Reply> {
-        let NodeShared { submitter, monitor, .. } = &*self.inner.shared;
-        let deadline = Instant::now() + submitter.limits().timeout;
-        let required = S::required_version(&command);
-        let command = S::encode(command, monitor.formats())?;
-        submitter.check_size(&command)?;
-        let result = if required <= self.version() && self.fence.is_none() {
-            submitter.submit(command, deadline).await
-        } else {
-            Box::pin(self.submit_checked(command, required, deadline)).await
-        };
-        match result {
-            Ok(reply) => S::decode(reply),
-            Err(error) => Err(self.explain(error).await),
-        }
+        let shared = self.shared();
+        let deadline = Instant::now() + shared.submitter.limits().timeout;
+        let required_version = S::Adapter::required_version(&command);
+        let command = S::Adapter::encode(command, shared.monitor.formats())?;
+
+        let reply = self.any().propose(command, required_version, self.fence, deadline).await?;
+        S::Adapter::decode(reply)
     }
 
     /// Runs `read` on a state that includes every command that any node acknowledged before this call.
@@ -180,7 +113,7 @@ impl<S: Replicate> Node<S> {
         &self,
         read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Result<R> {
-        self.finish(self.raft().read(|replica| S::begin_read(replica.machine(), read)).await).await
+        self.finish(self.raft().read(|replica| S::Adapter::begin_read(replica.machine(), read)).await).await
     }
 
     /// Like [`Node::read`], but needs no quorum. The state includes every command that **this** node has
@@ -193,7 +126,8 @@ impl<S: Replicate> Node<S> {
         &self,
         read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Result<R> {
-        self.finish(self.raft().read_stale(|replica| S::begin_read(replica.machine(), read)).await).await
+        self.finish(self.raft().read_stale(|replica| S::Adapter::begin_read(replica.machine(), read)).await)
+            .await
     }
 
     /// Returns this node's id.
@@ -205,7 +139,7 @@ impl<S: Replicate> Node<S> {
     /// Returns the [version](crate::App#upgrades) of this node's state. It never decreases.
     #[must_use]
     pub fn version(&self) -> u32 {
-        self.inner.shared.monitor.version()
+        self.shared().monitor.version()
     }
 
     /// Returns the leader, if this node is running and knows one.
@@ -217,13 +151,13 @@ impl<S: Replicate> Node<S> {
     /// Returns whether this node can serve: it completes a [read](Node::read) within an election timeout, and no
     /// majority has another state. For a check that also works during the start, see [`Health`].
     pub async fn is_ready(&self) -> bool {
-        self.inner.shared.clone().is_ready().await
+        self.shared().clone().is_ready().await
     }
 
     /// Returns this node's role, leader, lag, version and divergence. Needs no quorum. A follower asks the leader for
     /// its commit index, and waits up to half an election timeout for that.
     pub async fn status(&self) -> Status {
-        self.inner.shared.clone().status().await
+        self.shared().clone().status().await
     }
 
     /// Sets the service's [time](crate::service::Context::now) to that of the nodes' clocks, **even if it then goes
@@ -236,10 +170,7 @@ impl<S: Replicate> Node<S> {
     /// [`Error::Refused`] if a member runs such a release or the application has no context, and otherwise as
     /// [`Node::propose`]. It is safe to repeat the call.
     pub async fn reset_clock(&self) -> Result<()> {
-        match self.shared().reset_clock().await {
-            Ok(()) => Ok(()),
-            Err(error) => Err(self.explain(error).await),
-        }
+        self.any().reset_clock().await
     }
 
     /// Writes a backup to `file`, with every command that any node acknowledged before this call, and all pending
@@ -251,10 +182,7 @@ impl<S: Replicate> Node<S> {
     /// # Errors
     /// [`Error::Backup`] if `file` exists or cannot be written, and otherwise as [`Node::read`].
     pub async fn backup(&self, file: impl Into<PathBuf>) -> Result<()> {
-        match backup_file::save(self.raft(), self.inner.member.cluster_id(), file.into()).await {
-            Ok(()) => Ok(()),
-            Err(error) => Err(self.explain(error).await),
-        }
+        self.any().backup(file.into()).await
     }
 
     /// Returns the current members, sorted by id.
@@ -262,22 +190,7 @@ impl<S: Replicate> Node<S> {
     /// # Errors
     /// As [`Node::read`].
     pub async fn members(&self) -> Result<Vec<MemberInfo>> {
-        let read = async {
-            let records = self.raft().read(|replica| replica.member_list().members.clone()).await?;
-            Ok::<_, Error>((records, self.raft().status().await.map_err(Stopped::Runtime)?.raft.membership))
-        };
-        let (records, raft) = match read.await {
-            Ok(read) => read,
-            Err(error) => return Err(self.explain(error).await),
-        };
-        let members = records.iter().map(|record| MemberInfo {
-            id: NodeId(record.id),
-            address: Address::all_of(record).next().map(|address| address.host_port().to_owned()),
-            is_voter: raft.is_voter(NodeId(record.id)),
-            name: record.name.clone(),
-            version: (record.version > 0).then(|| Release::unpack(record.version).app),
-        });
-        Ok(members.collect())
+        self.any().members().await
     }
 
     /// Removes a member, which then stops with [`Stopped::Removed`]. Adding a voter needs no call: start it.
@@ -286,11 +199,7 @@ impl<S: Replicate> Node<S> {
     /// [`Error::Membership`] if there is no such member or the remaining voters have no quorum, and otherwise as
     /// [`Node::propose`].
     pub async fn remove_member(&self, id: NodeId) -> Result<()> {
-        match self.change(Kind::Remove, id.0, Vec::new()).await {
-            // A node may stop before it applies its own removal.
-            Err(_) if id == self.id() && self.shared().stop_reason() == Some(Stopped::Removed(id)) => Ok(()),
-            result => result.map(drop),
-        }
+        self.any().remove_member(id).await
     }
 
     /// Adds a learner, which receives the log but does not vote, and returns its id. The node that is then
@@ -300,8 +209,7 @@ impl<S: Replicate> Node<S> {
     /// If the address is invalid or in use, or the cluster already has a learner, and otherwise as
     /// [`Node::propose`].
     pub async fn add_learner(&self, address: &str) -> Result<NodeId> {
-        let address = Address::parse(address).map_err(Error::Config)?;
-        self.change(Kind::AddLearner, 0, vec![address.url().to_owned()]).await
+        self.any().add_learner(address).await
     }
 
     /// Makes a learner a voter.
@@ -309,7 +217,7 @@ impl<S: Replicate> Node<S> {
     /// # Errors
     /// [`Error::Membership`] if it is not a learner or has not caught up, and otherwise as [`Node::propose`].
     pub async fn promote(&self, id: NodeId) -> Result<()> {
-        self.change(Kind::Promote, id.0, Vec::new()).await.map(drop)
+        self.any().promote(id).await
     }
 
     /// Replaces the secrets while the node runs. See [`Builder::secret`](crate::Builder::secret) for how to
@@ -318,7 +226,7 @@ impl<S: Replicate> Node<S> {
     /// # Errors
     /// If a secret is invalid. The previous ones then stay in effect.
     pub fn set_secret(&self, secrets: &str) -> Result<()> {
-        self.inner.member.set_secret(secrets)
+        self.any().member.set_secret(secrets)
     }
 
     /// Replaces the certificates while the node runs.
@@ -326,76 +234,30 @@ impl<S: Replicate> Node<S> {
     /// # Errors
     /// If they are unusable. The previous ones then stay in effect.
     pub fn set_credentials(&self, credentials: &Credentials) -> Result<()> {
-        self.inner.member.set_credentials(credentials)
+        self.any().member.set_credentials(credentials)
     }
 
     /// **Advanced.** Returns the underlying Raft node, for snapshots and leadership transfer. Do not let a clone of it
     /// outlive this handle, whose tasks manage the membership.
     #[must_use]
     pub fn raft(&self) -> &runtime::Node<Replica<S::Machine>> {
-        self.inner.member.raft()
+        &self.inner.raft
     }
 
     /// Waits until the node has stopped, and returns the reason.
     pub async fn stopped(&self) -> Stopped {
-        let stopped = self.inner.member.stopped().await;
-        self.inner.shared.monitor.fault().cloned().unwrap_or(stopped)
+        self.any().stopped().await
     }
 
     /// Stops the node gracefully. On return, the data directory and the port can be used again.
     pub async fn shutdown(&self) {
-        self.inner.shared.tick_before_shutdown().await;
-        self.inner.shared.record_hash().await;
-        self.inner.member.shutdown().await;
-    }
-
-    /// Submits a command that is fenced, or needs a version that this node has not reached.
-    async fn submit_checked(&self, command: Bytes, required: u32, deadline: Instant) -> Result<Bytes> {
-        if self.version() < required {
-            // This node may not have applied the switch yet.
-            let read = timeout_at(deadline, self.read(|_| ())).await;
-            read.unwrap_or_else(|_| {
-                Err(Error::Unavailable("the cluster's version could not be read in time".into()))
-            })?;
-        }
-        let current = self.version();
-        if current < required {
-            return Err(Error::NeedsVersion { required, current });
-        }
-        let submitter = &self.shared().submitter;
-        match self.fence {
-            // In the queue, it would wait behind calls with later deadlines.
-            None => submitter.submit_alone(command, deadline).await,
-            Some(term) if self.shared().term_as_leader() != Some(term) => Err(Error::Deposed),
-            Some(term) => submitter.submit_fenced(command, term, deadline).await,
-        }
-    }
-
-    async fn change(&self, kind: Kind, id: u64, urls: Vec<String>) -> Result<NodeId> {
-        let client = Client { node: self.raft().clone(), cluster: self.inner.member.cluster_id() };
-        match timeout(CHANGE_TIMEOUT, client.request(kind, id, urls))
-            .await
-            .unwrap_or(Err(UpdateError::Unknown))
-        {
-            Ok(id) => Ok(id),
-            Err(UpdateError::Rejected(why)) => Err(why.into()),
-            Err(UpdateError::Propose(error)) => Err(self.explain(error).await),
-            Err(unknown @ UpdateError::Unknown) => Err(Error::Unknown(unknown.to_string())),
-        }
+        self.any().shutdown().await;
     }
 
     async fn finish<R>(&self, begun: Result<Reading<R>, runtime::ReadError>) -> Result<R> {
         match begun {
             Ok(reading) => reading.finish().await,
-            Err(error) => Err(self.explain(error).await),
-        }
-    }
-
-    /// Replaces the runtime's reason for stopping with the cluster's, which may be a removal.
-    async fn explain(&self, error: impl Into<Error>) -> Error {
-        match error.into() {
-            Error::Stopped(_) => self.stopped().await.into(),
-            error => error,
+            Err(error) => Err(self.any().explain(error.into()).await),
         }
     }
 
@@ -419,11 +281,11 @@ impl<S: Replicate> Node<S> {
     ) -> Result<(R, Events<S::Event>)> {
         let topic = self.inner.events.clone();
         let begin = move |replica: &Replica<_>| {
-            (S::begin_read(replica.machine(), read), Events::of(&topic, Index(0)))
+            (S::Adapter::begin_read(replica.machine(), read), Events::of(&topic, Index(0)))
         };
         match self.raft().read(begin).await {
             Ok((reading, events)) => Ok((reading.finish().await?, events)),
-            Err(error) => Err(self.explain(error).await),
+            Err(error) => Err(self.any().explain(error.into()).await),
         }
     }
 }
@@ -436,6 +298,6 @@ impl<S: Replicate> Clone for Node<S> {
 
 impl<S: Replicate> fmt::Debug for Node<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Node").field(&self.inner.member).finish()
+        f.debug_tuple("Node").field(&self.any().member).finish()
     }
 }

@@ -2,26 +2,25 @@
 
 use std::time::Duration;
 
-use quorate_core::StateMachine;
 use tokio::time::{Instant, timeout_at};
 
-use super::divergence::NodeShared;
+use super::shared::NodeShared;
 use crate::{
     cluster::CLOCK_TOLERANCE,
     error::{Error, Result},
-    replica::{Control, Replica},
+    replica::Control,
 };
 
-impl<M: StateMachine> NodeShared<M> {
+impl NodeShared {
     /// Implements [`Status::clock_skew`](crate::Status::clock_skew).
-    pub(crate) fn clock_skew(&self) -> Option<Duration> {
+    pub(super) fn clock_skew(&self) -> Option<Duration> {
         let confirmed = self.submitter.envelopes().clock.now(None)?;
         let skew = self.monitor.stopwatch.replicated_time().saturating_sub(confirmed);
         Some(Duration::from_secs(skew.as_secs()))
     }
 
     /// Describes a condition of the clock that may need an operator.
-    pub(crate) fn clock_problem(&self) -> Option<String> {
+    pub(super) fn clock_problem(&self) -> Option<String> {
         let envelopes = self.submitter.envelopes();
         match self.clock_skew() {
             None if envelopes.needs_time() => {
@@ -42,7 +41,7 @@ impl<M: StateMachine> NodeShared<M> {
     }
 
     /// Implements [`Node::reset_clock`](crate::Node::reset_clock).
-    pub(crate) async fn reset_clock(&self) -> Result<()> {
+    pub(super) async fn reset_clock(&self) -> Result<()> {
         let envelopes = self.submitter.envelopes();
         let began = Instant::now();
         let deadline = began + self.submitter.limits().timeout;
@@ -57,7 +56,7 @@ impl<M: StateMachine> NodeShared<M> {
         if !envelopes.uses_context {
             return Err(Error::Refused("this application has no `Context`, and so no clock to reset".into()));
         }
-        if !self.raft.read(Replica::can_reset_clock).await? {
+        if !self.read(|replica| replica.can_reset_clock()).await? {
             return Err(too_old());
         }
         let (resets_before, _) = self.monitor.stopwatch.resets();

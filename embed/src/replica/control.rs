@@ -13,7 +13,7 @@ use tracing::info;
 use super::{Release, Replica, release::RESET_PROTOCOL};
 use crate::{
     error::Stopped,
-    format::{CodecError, envelope::Envelope, markers::CONTROL},
+    format::{envelope::Envelope, markers::CONTROL},
 };
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -69,7 +69,7 @@ pub(crate) enum Due {
 }
 
 impl<M: StateMachine> Replica<M> {
-    pub(crate) fn due(&self) -> Option<Due> {
+    pub(super) fn due(&self) -> Option<Due> {
         if self.takes_initial_state() {
             return Some(Due::Initial);
         }
@@ -85,16 +85,11 @@ impl<M: StateMachine> Replica<M> {
         common.map(|common| common.app).filter(|version| *version > current)
     }
 
-    /// Encodes the application's current state.
-    pub(crate) fn export(&self) -> Result<Bytes, CodecError> {
-        self.app.as_ref().map_or(Ok(Bytes::new()), |app| (app.export)(self.machine()))
-    }
-
     /// Returns the envelope and the message in `entry`, if that is a control entry.
     pub(super) fn control_in(&self, entry: &Entry) -> Option<(Option<Envelope>, Bytes)> {
         let (envelope, payload) = match Command::try_from(entry.payload.clone()) {
             // The commands of a hand-written state machine can start with any byte.
-            Ok(Command::Apply { command, .. }) if self.app.is_some() => {
+            Ok(Command::Apply { command, .. }) if self.is_typed() => {
                 let (envelope, contents) = Envelope::open(&command);
                 (envelope, command.slice_ref(contents))
             }
@@ -127,7 +122,7 @@ impl<M: StateMachine> Replica<M> {
     /// Returns whether the cluster can still agree on an initial state: no command can have been applied.
     pub(super) fn takes_initial_state(&self) -> bool {
         let is_untouched = self.recorded.is_none() && self.sessions.open() == 0;
-        is_untouched && self.app.is_some() && self.all_run_this_protocol()
+        is_untouched && self.is_typed() && self.all_run_this_protocol()
     }
 
     fn add_piece(&mut self, piece: &InitialPiece) {
@@ -153,24 +148,27 @@ impl<M: StateMachine> Replica<M> {
 
     fn migrate(&mut self, entry: LogId, envelope: Option<Envelope>, to: u32) {
         let index = entry.index;
-        let Some(app) = self.app.as_ref().filter(|_| to >= self.version()) else { return };
-        if to > app.version {
-            return self.monitor.fail(Stopped::Outdated { cluster: to, release: app.version });
+        if !self.is_typed() || to < self.version() {
+            return;
+        }
+        let release = self.adapter.version();
+        if to > release {
+            return self.monitor.fail(Stopped::Outdated { cluster: to, release });
         }
         let versions = self.version() + 1..=to;
-        (app.migrate)(self.sessions.machine_mut(), entry, envelope, versions);
+        self.adapter.switch_version(self.sessions.machine_mut(), entry, envelope, versions);
         info!(%index, "the application's state is at version {to}");
         self.recorded = Some(Recorded { version: to, ..self.recorded.unwrap_or_default() });
         self.compare_at = index;
     }
 
-    pub(crate) fn can_reset_clock(&self) -> bool {
+    pub(super) fn can_reset_clock(&self) -> bool {
         Release::of_all(&self.members).is_some_and(|common| common.protocol >= RESET_PROTOCOL)
     }
 
     fn reset_clock(&mut self, entry: LogId, envelope: Option<Envelope>) {
-        let Some((app, envelope)) = self.app.as_ref().zip(envelope) else { return };
-        (app.reset_clock)(self.sessions.machine_mut(), entry, envelope);
+        let Some(envelope) = envelope.filter(|_| self.is_typed()) else { return };
+        self.adapter.reset_clock(self.sessions.machine_mut(), entry, envelope);
         info!(index = %entry.index, "the service's clock was reset");
 
         // An older release would compute other times from here on.
@@ -184,12 +182,12 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Returns the version of the application's state.
-    pub(crate) fn version(&self) -> u32 {
+    pub(super) fn version(&self) -> u32 {
         self.recorded.map_or(1, |recorded| recorded.version.max(1))
     }
 
     /// Returns the hash of the state with which the cluster was formed, if that is known.
-    pub(crate) fn initial_hash(&self) -> Option<u64> {
+    pub(super) fn initial_hash(&self) -> Option<u64> {
         self.recorded?.initial_hash
     }
 }

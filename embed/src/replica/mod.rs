@@ -5,10 +5,11 @@
 
 mod checkpoint;
 mod control;
+mod erased;
 mod release;
-pub(crate) mod snapshot;
+mod snapshot;
 
-use std::{ops::RangeInclusive, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -23,16 +24,17 @@ use crate::{
     env::RecordedHash,
     error::{Error, Stopped},
     format::{
-        CodecError, Formats,
         envelope::Envelope,
         markers::{CONTROL, MEMBERS},
     },
     members::{MemberList, MembershipError, Receipt, Registry, Update},
-    state::{DiskMachine, Engine, Machine, Monitor, Service, memory::snapshot::has_arbitrary_hash},
+    state::{Monitor, Replicate},
 };
 use control::Recorded;
+use erased::AnyAdapter;
 
 pub(crate) use control::{Control, Due, InitialPiece};
+pub(crate) use erased::{AnyReplica, DowncastReplica};
 pub(crate) use release::{MAX_APP_VERSION, PROTOCOL, Release};
 
 /// Returns whether `payload` is a member update or a control entry. No command of the server starts like those.
@@ -54,8 +56,7 @@ pub struct Replica<M> {
     pieces: Vec<u8>,
 
     // The remaining fields are not replicated.
-    /// `None` for a hand-written state machine.
-    app: Option<AppHooks<M>>,
+    adapter: Box<dyn AnyAdapter<M>>,
     monitor: Arc<Monitor>,
     /// What the replay must reproduce.
     expected: Option<Expected>,
@@ -70,48 +71,6 @@ pub struct Replica<M> {
     restored_from: Option<u64>,
     /// How many checkpoints have waited for the replay to be verified.
     postponed: u8,
-}
-
-/// The parts of a [`Service`] that [`StateMachine`] does not offer.
-#[derive(Debug)]
-pub(crate) struct AppHooks<M> {
-    pub(crate) version: u32,
-    migrate: fn(&mut M, LogId, Option<Envelope>, RangeInclusive<u32>),
-    reset_clock: fn(&mut M, LogId, Envelope),
-    export: fn(&M) -> Result<Bytes, CodecError>,
-    has_arbitrary_hash: fn(&M) -> bool,
-    /// Tells the machine the formats that it may write, and the state's version.
-    configure: fn(&mut M, Formats, u32),
-}
-
-impl<A: Service> AppHooks<Machine<A>> {
-    pub(crate) const fn new() -> Self {
-        Self {
-            version: A::VERSION,
-            migrate: Machine::migrate,
-            reset_clock: |machine, entry, envelope| machine.executor.reset_clock::<A>(entry, envelope),
-            export: Machine::export,
-            has_arbitrary_hash: |machine| has_arbitrary_hash(machine.app()),
-            configure: |machine, formats, version| {
-                machine.snapshots.formats = formats;
-                machine.executor.version = version;
-            },
-        }
-    }
-}
-
-impl<E: Engine> AppHooks<DiskMachine<E>> {
-    pub(crate) const fn on_disk() -> Self {
-        Self {
-            version: E::VERSION,
-            migrate: DiskMachine::migrate,
-            reset_clock: DiskMachine::reset_clock,
-            // Every replica begins with an empty database.
-            export: |_| Ok(Bytes::new()),
-            has_arbitrary_hash: |_| false,
-            configure: |machine, _, version| machine.executor.version = version,
-        }
-    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -142,13 +101,13 @@ struct MembersReply {
 }
 
 impl<M: StateMachine> Replica<M> {
-    pub(crate) fn new(machine: M, app: Option<AppHooks<M>>, monitor: Arc<Monitor>) -> Result<Self, Error> {
+    pub(crate) fn new<S: Replicate<Machine = M>>(machine: M, monitor: Arc<Monitor>) -> Result<Self, Error> {
         let mut replica = Self {
             members: MemberList::new(),
             sessions: Sessions::new(machine, LIMITS).map_err(|error| Error::Config(error.to_string()))?,
             recorded: None,
             pieces: Vec::new(),
-            app,
+            adapter: erased::adapter_of::<S>(),
             monitor,
             expected: None,
             last: None,
@@ -181,25 +140,30 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Hashes the application's state, and passes the hash to the monitor for the node file.
-    pub(crate) fn record_hash(&self) -> Option<u64> {
+    fn record_hash(&self) -> Option<u64> {
         let began = Instant::now();
         let hash = self.machine().state_hash();
         let mut hashed = self.monitor.hashed();
         hashed.took = began.elapsed();
         // A hand-written state machine has no versions, so it may change its hash between releases.
-        if let Some((last, hash)) = self.last.zip(hash).filter(|_| self.app.is_some()) {
+        if let Some((last, hash)) = self.last.zip(hash).filter(|_| self.is_typed()) {
             hashed.recorded_hash = Some(RecordedHash { index: last.index.0, term: last.term.0, hash });
         }
         hash
     }
 
     /// Returns whether equal states can have different hashes, in which case a difference proves nothing.
-    pub(crate) fn has_arbitrary_hash(&self) -> bool {
-        self.app.as_ref().is_some_and(|app| (app.has_arbitrary_hash)(self.machine()))
+    fn has_arbitrary_hash(&self) -> bool {
+        self.adapter.has_arbitrary_hash(self.machine())
+    }
+
+    /// Returns `false` for a hand-written state machine.
+    fn is_typed(&self) -> bool {
+        self.adapter.kind().is_typed()
     }
 
     fn release(&self) -> Release {
-        Release { protocol: PROTOCOL, app: self.app.as_ref().map_or(1, |app| app.version) }
+        Release { protocol: PROTOCOL, app: self.adapter.version() }
     }
 
     /// Returns whether a member has started, and none runs the first release of this crate.
@@ -210,9 +174,7 @@ impl<M: StateMachine> Replica<M> {
     /// Passes on what follows from the member list and the version, as of `index`.
     fn publish(&mut self, index: Index) {
         self.monitor.publish(index, self.version(), self.all_run_this_protocol());
-        if let Some(app) = &self.app {
-            (app.configure)(self.sessions.machine_mut(), self.monitor.formats(), self.monitor.version());
-        }
+        self.adapter.configure(self.sessions.machine_mut(), self.monitor.formats(), self.monitor.version());
     }
 
     /// Finishes the entry `id`.
@@ -242,7 +204,7 @@ impl<M: StateMachine> Replica<M> {
     fn is_write(&self, entry: &Entry) -> bool {
         match sessions::Command::try_from(entry.payload.clone()) {
             Ok(sessions::Command::Apply { command, .. }) => {
-                self.app.is_none() || !matches!(Envelope::open(&command), (Some(_), []))
+                !self.is_typed() || !matches!(Envelope::open(&command), (Some(_), []))
             }
             Ok(_) => false,
             Err(_) => true,

@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn a_learner_is_replaced_in_one_change_only_if_no_member_can_run_the_first_release() {
-        let mut replica = Replica::new(Machine::new(Nothing), None, std::sync::Arc::default()).unwrap();
+        let mut replica =
+            Replica::new::<crate::Plain<_>>(Machine::new(Nothing), std::sync::Arc::default()).unwrap();
         for (other, raised_version, expected) in [(2, 0, false), (0, 0, false), (2, 3, false), (3, 3, true)] {
             replica.members = MemberList { raised_version, ..list(&[PROTOCOL, other]) };
             assert_eq!(replica.can_replace_learner(), expected, "{:?}", replica.members);

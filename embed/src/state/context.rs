@@ -9,7 +9,7 @@ use std::{
 use quorate_core::{Index, LogId};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{replicate::Replicate, timeline::Timeline, timers::TimerId};
+use super::{adapter::Adapter as _, replicate::Replicate, timeline::Timeline, timers::TimerId};
 use crate::format::{hash::scramble, write_command};
 
 /// The time, random numbers, timers and events of a [`Service`](super::Service). Every replica gets the same values.
@@ -146,7 +146,7 @@ impl<S: Replicate> Context<S> {
 impl<S: Replicate> Default for Context<S> {
     /// Returns a context at the release's own version.
     fn default() -> Self {
-        Self::new(Timeline::NEW, LogId::ZERO, 0, S::RELEASE)
+        Self::new(Timeline::NEW, LogId::ZERO, 0, S::Adapter::VERSION)
     }
 }
 

@@ -3,29 +3,12 @@
 use std::{
     io::{BufRead, Write},
     marker::PhantomData,
-    path::Path,
-    sync::Arc,
 };
 
-use bytes::Bytes;
 use quorate_core::{PendingCheckpoint, StateError};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{
-    context::Context,
-    disk::{DiskMachine, dir},
-    replicate::{Reading, Replicate},
-    run::Typed,
-    sinks::{Observer, Sinks},
-};
-use crate::{
-    builder::{Builder, Residence},
-    env::StateDir,
-    error::{Error, Result},
-    format::{Formats, encode_command, refusal_in},
-    node::Node,
-    replica::AppHooks,
-};
+use super::Context;
 
 /// Writes a point-in-time copy of a state, on another thread. See [`Engine::export`].
 pub type Export = Box<dyn Fn(&mut dyn Write) -> Result<(), StateError> + Send>;
@@ -43,9 +26,9 @@ pub trait Engine: Sized + Send + 'static {
     type Command: Serialize + DeserializeOwned;
     /// The result that the proposer of a command receives.
     type Reply: Serialize + DeserializeOwned;
-    /// What [subscribers](Node::subscribe) receive.
+    /// What [subscribers](crate::Node::subscribe) receive.
     type Event: Clone + Send + 'static;
-    /// What a [read](Node::read) sees. It must not let a reader change the state.
+    /// What a [read](crate::Node::read) sees. It must not let a reader change the state.
     type View: Send + 'static;
 
     /// See [`App::VERSION`](crate::App::VERSION).
@@ -136,74 +119,6 @@ pub trait Engine: Sized + Send + 'static {
 #[error("{0}")]
 pub struct Damaged(pub String);
 
-/// Marks the [`Node`] of an [`Engine`].
+/// Marks the [`Node`](crate::Node) of an [`Engine`].
 #[derive(Debug)]
 pub struct OnDisk<E>(PhantomData<fn(E)>);
-
-impl<E: Engine> Typed for OnDisk<E> {}
-
-impl<E: Engine> Replicate for OnDisk<E> {
-    type Command = E::Command;
-    type Reply = E::Reply;
-    type State = E::View;
-    type Event = E::Event;
-    type Machine = DiskMachine<E>;
-    const TAKES_BATCHES: bool = true;
-    const TAKES_ENVELOPES: bool = E::USES_CONTEXT;
-    const RELEASE: u32 = E::VERSION;
-
-    fn required_version(command: &E::Command) -> u32 {
-        E::required_version(command)
-    }
-
-    fn encode(command: E::Command, formats: Formats) -> Result<Bytes> {
-        encode_command(&command, formats).map_err(Error::Encode)
-    }
-
-    fn decode(reply: Bytes) -> Result<E::Reply> {
-        if let Some(refusal) = refusal_in(&reply) {
-            return Err(Error::Encode(refusal));
-        }
-        crate::format::decode(&reply).map_err(|error| Error::Reply(error.to_string()))
-    }
-
-    fn state(machine: &DiskMachine<E>) -> &E::View {
-        machine.view()
-    }
-
-    fn begin_read<R: Send + 'static>(
-        machine: &DiskMachine<E>,
-        read: impl FnOnce(&E::View) -> R + Send + 'static,
-    ) -> Reading<R> {
-        machine.begin_read(read)
-    }
-}
-
-impl Builder {
-    /// Like [`Builder::start`], for a state in your own [database](crate::engine). `open` opens or creates it in the
-    /// given directory, which is `state` in the node's own and must start out empty. It may block, and may be called several times.
-    ///
-    /// # Errors
-    /// As [`Builder::start_tables`].
-    pub async fn start_engine<E: Engine>(
-        self,
-        open: impl Fn(&Path) -> Result<E, StateError> + Send + Sync + 'static,
-    ) -> Result<Node<OnDisk<E>>> {
-        self.start_on_disk(move |dir| open(dir.path()), None).await
-    }
-
-    pub(crate) async fn start_on_disk<E: Engine>(
-        self,
-        open: impl Fn(&Arc<dyn StateDir>) -> Result<E, StateError> + Send + Sync + 'static,
-        observer: Option<Arc<dyn Observer<OnDisk<E>>>>,
-    ) -> Result<Node<OnDisk<E>>> {
-        let open = Arc::new(open);
-        self.start_tracked(Ok(Residence::Disk), move |context, monitor, events| {
-            let sinks =
-                Sinks { events: events.clone(), monitor: monitor.clone(), observer: observer.clone() };
-            let opening = dir::open(context, monitor.clone(), open.clone());
-            async move { Ok((DiskMachine::new(opening.await?, sinks), Some(AppHooks::on_disk()))) }
-        })
-        .await
-    }
-}

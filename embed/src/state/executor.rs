@@ -6,9 +6,11 @@ use bytes::Bytes;
 use quorate_core::{Entry, LogId};
 
 use super::{
+    Typed,
+    adapter::Target,
     context::Context,
     events::Gap,
-    run::{Run, Steps},
+    run::Run,
     sinks::{ErasedSinks, Sinks},
     timeline::Timeline,
 };
@@ -34,14 +36,14 @@ impl Executor {
     pub(crate) const NEW: Self =
         Self { timeline: Timeline::NEW, version: 1, error: None, sinks: ErasedSinks::EMPTY };
 
-    pub(crate) fn connect<S: Steps>(&mut self, sinks: Sinks<S>) {
+    pub(crate) fn connect<S: Typed>(&mut self, sinks: Sinks<S>) {
         self.sinks = ErasedSinks::new(sinks);
     }
 
     /// Applies an entry. Its reply is complete only if `is_heard`.
-    pub(crate) fn execute<S: Steps>(
+    pub(crate) fn execute<S: Typed>(
         &mut self,
-        state: &mut S::Target,
+        state: &mut Target<S>,
         entry: &Entry,
         is_heard: bool,
     ) -> Bytes {
@@ -56,9 +58,9 @@ impl Executor {
     }
 
     /// Migrates to each of `versions`, in the log entry `entry`.
-    pub(crate) fn migrate<S: Steps>(
+    pub(crate) fn migrate<S: Typed>(
         &mut self,
-        state: &mut S::Target,
+        state: &mut Target<S>,
         entry: LogId,
         envelope: Option<Envelope>,
         versions: RangeInclusive<u32>,
@@ -66,7 +68,7 @@ impl Executor {
         self.run::<S, _>(state, entry, envelope, |run| versions.for_each(|version| run.migrate(version)));
     }
 
-    pub(crate) fn reset_clock<S: Steps>(&mut self, entry: LogId, envelope: Envelope) {
+    pub(crate) fn reset_clock<S: Typed>(&mut self, entry: LogId, envelope: Envelope) {
         self.timeline.reset_clock(entry, envelope);
         if let Some(sinks) = self.sinks.get::<S>() {
             sinks.monitor.stopwatch.follow(&self.timeline, false);
@@ -74,7 +76,7 @@ impl Executor {
     }
 
     /// Takes the timeline of a snapshot or a checkpoint, and tells the node.
-    pub(crate) fn restore<S: Steps>(&mut self, timeline: Timeline) {
+    pub(crate) fn restore<S: Typed>(&mut self, timeline: Timeline) {
         self.timeline = timeline;
         if let Some(sinks) = self.sinks.get::<S>() {
             sinks.monitor.stopwatch.follow(&self.timeline, false);
@@ -83,9 +85,9 @@ impl Executor {
     }
 
     /// Advances the clock, fires the timers that are due, and calls `steps`.
-    fn run<S: Steps, T>(
+    fn run<S: Typed, T>(
         &mut self,
-        state: &mut S::Target,
+        state: &mut Target<S>,
         entry: LogId,
         envelope: Option<Envelope>,
         steps: impl FnOnce(&mut Run<'_, S>) -> T,
@@ -110,7 +112,7 @@ impl Executor {
 }
 
 /// Applies a command or a batch.
-fn run_commands<S: Steps>(run: &mut Run<'_, S>, contents: &[u8], is_heard: bool) -> Bytes {
+fn run_commands<S: Typed>(run: &mut Run<'_, S>, contents: &[u8], is_heard: bool) -> Bytes {
     let Some(commands) = batch::split(contents) else {
         let mut reply = Vec::with_capacity(REPLY_CAPACITY);
         run.command(contents, is_heard.then_some(&mut reply));

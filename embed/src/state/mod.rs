@@ -3,12 +3,13 @@
 //! | Module | Job |
 //! | --- | --- |
 //! | `app`, `service`, `engine` | The traits that applications implement |
-//! | `replicate` | What those kinds of state have in common |
-//! | `memory`, `disk` | The state machines that run them |
+//! | `replicate`, `adapter` | What all kinds of state have in common: for callers, and for this crate |
+//! | `memory`, `disk`, `plain` | The state machine and the adapter of each kind |
 //! | `executor`, `run` | Apply one log entry: its timers, and then its commands or migrations |
 //! | `context`, `timeline`, `clock`, `timers` | The time, random numbers and timers that a command sees |
 //! | `sinks`, `events`, `monitor`, `stopwatch` | What a state tells its node. None of it is replicated |
 
+mod adapter;
 mod app;
 mod clock;
 mod context;
@@ -16,9 +17,10 @@ pub(crate) mod disk;
 mod engine;
 pub(crate) mod events;
 mod executor;
-pub(crate) mod memory;
+mod memory;
 mod monitor;
-pub(crate) mod replicate;
+mod plain;
+mod replicate;
 mod run;
 mod service;
 pub(crate) mod sinks;
@@ -26,6 +28,7 @@ mod stopwatch;
 mod timeline;
 mod timers;
 
+pub(crate) use adapter::{Adapter, Kind, Reading};
 pub use app::App;
 #[cfg(test)]
 pub(crate) use app::Nothing;
@@ -35,8 +38,8 @@ pub use engine::{Damaged, Engine, Export, OnDisk};
 pub use events::{Events, Gap};
 pub use memory::Machine;
 pub(crate) use monitor::Monitor;
-pub use replicate::{Plain, Replicate};
-pub use run::Typed;
+pub use plain::Plain;
+pub use replicate::{Replicate, Typed};
 pub use service::Service;
 pub(crate) use timeline::Timeline;
 pub use timers::TimerId;

@@ -1,13 +1,12 @@
 //! Applies the steps of one log entry: the timers that are due, and then its commands or migrations.
 
 use quorate_core::LogId;
-use serde::{Serialize, de::DeserializeOwned};
 use tracing::error;
 
 use super::{
+    Typed,
+    adapter::{Adapter as _, Failure, Target},
     context::Context,
-    replicate::Replicate,
-    service::Service,
     sinks::{Cause, Effect, Sinks},
 };
 use crate::format::codec;
@@ -16,74 +15,18 @@ use crate::format::codec;
 /// format.
 const TIMERS_PER_ENTRY: usize = 1000;
 
-/// A state whose commands and replies are serde types: any [`Service`] or [`App`](crate::App), or a state
-/// [on disk](crate::engine::OnDisk).
-pub trait Typed:
-    Replicate<Command: Serialize + DeserializeOwned, Reply: Serialize + DeserializeOwned> + Sized
-{
-}
-
-impl<S: Service> Typed for S {}
-
-/// How the steps reach a [`Typed`] state.
-pub(crate) trait Steps: Typed {
-    /// What the commands change.
-    type Target;
-
-    fn step(
-        target: &mut Self::Target,
-        command: Self::Command,
-        cx: &mut Context<Self>,
-    ) -> Result<Self::Reply, Failure>;
-
-    fn switch(target: &mut Self::Target, version: u32, cx: &mut Context<Self>) -> Result<(), Failure>;
-
-    /// Passes the state and its hash to `look`.
-    fn inspect(target: &Self::Target, look: impl FnOnce(&Self::State, Option<u64>)) -> Result<(), String>;
-}
-
-/// Why a step has no result.
-pub(crate) enum Failure {
-    /// It has changed nothing, and does the same on every replica.
-    Refused(String),
-    /// This replica must stop.
-    Fatal(String),
-}
-
-impl<S: Service> Steps for S {
-    type Target = Self;
-
-    fn step(
-        state: &mut S,
-        command: <S as Service>::Command,
-        cx: &mut Context<S>,
-    ) -> Result<<S as Service>::Reply, Failure> {
-        Ok(state.apply(command, cx))
-    }
-
-    fn switch(state: &mut S, version: u32, cx: &mut Context<S>) -> Result<(), Failure> {
-        state.migrate(version, cx);
-        Ok(())
-    }
-
-    fn inspect(state: &S, look: impl FnOnce(&S, Option<u64>)) -> Result<(), String> {
-        look(state, state.state_hash());
-        Ok(())
-    }
-}
-
-pub(super) struct Run<'a, S: Steps> {
+pub(super) struct Run<'a, S: Typed> {
     pub(super) entry: LogId,
     /// The number of steps so far.
     pub(super) steps: usize,
-    pub(super) state: &'a mut S::Target,
+    pub(super) state: &'a mut Target<S>,
     pub(super) cx: Context<S>,
     /// Why the replica must stop. No step runs once it is set.
     pub(super) error: &'a mut Option<String>,
     pub(super) sinks: Option<&'a Sinks<S>>,
 }
 
-impl<S: Steps> Run<'_, S> {
+impl<S: Typed> Run<'_, S> {
     /// Fires the timers that are due. Those that they schedule wait for the next entry.
     pub(super) fn fire_timers(&mut self) {
         for id in self.cx.timeline.due(TIMERS_PER_ENTRY) {
@@ -91,7 +34,7 @@ impl<S: Steps> Run<'_, S> {
             let Some(command) = self.cx.timeline.cancel(id) else { continue };
             if let Some(command) = self.decode(&command, "scheduled command") {
                 self.before(Cause::Timer(&command));
-                let result = S::step(self.state, command, &mut self.cx);
+                let result = S::Adapter::apply(self.state, command, &mut self.cx);
                 let reply = self.check(result);
                 self.after_unheard(reply.as_ref());
             }
@@ -102,7 +45,7 @@ impl<S: Steps> Run<'_, S> {
     pub(super) fn command(&mut self, command: &[u8], out: Option<&mut Vec<u8>>) {
         let Some(command) = self.decode(command, "command") else { return };
         self.before(Cause::Command(&command));
-        let result = S::step(self.state, command, &mut self.cx);
+        let result = S::Adapter::apply(self.state, command, &mut self.cx);
         let reply = self.check(result);
         match (self.after(reply.as_ref()), reply, out) {
             (None, Some(reply), Some(out)) => codec::write_reply(&reply, out),
@@ -118,7 +61,7 @@ impl<S: Steps> Run<'_, S> {
         }
         self.cx.version = version;
         self.before(Cause::Migration(version));
-        let result = S::switch(self.state, version, &mut self.cx);
+        let result = S::Adapter::migrate(self.state, version, &mut self.cx);
         self.check(result);
         self.after_unheard(None);
     }
@@ -176,7 +119,7 @@ impl<S: Steps> Run<'_, S> {
             let look = |state: &S::State, hash| {
                 observer.after(Effect { state, hash, reply, events, timers, failure });
             };
-            *self.error = S::inspect(self.state, look).err();
+            *self.error = S::Adapter::inspect(self.state, look).err();
         }
         for event in self.cx.events.drain(..) {
             let _no_subscribers = self.sinks.map(|sinks| sinks.events.send(Ok((self.entry.index, event))));

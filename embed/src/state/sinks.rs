@@ -1,4 +1,4 @@
-//! What connects a [`Machine`](super::Machine) to the node that runs it. None of it is replicated.
+//! What connects a [`Machine`](crate::Machine) to the node that runs it. None of it is replicated.
 
 use std::{any::Any, fmt, panic::AssertUnwindSafe, sync::Arc};
 
@@ -10,6 +10,12 @@ pub(crate) struct Sinks<S: Replicate> {
     pub(crate) events: Publisher<S::Event>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) observer: Option<Arc<dyn Observer<S>>>,
+}
+
+impl<S: Replicate> Clone for Sinks<S> {
+    fn clone(&self) -> Self {
+        Self { events: self.events.clone(), monitor: self.monitor.clone(), observer: self.observer.clone() }
+    }
 }
 
 /// Sees every step of one replica, for the simulator.

@@ -1,27 +1,16 @@
-//! The leader's part of the clock: it stamps entries, and appends a tick when no command does that in time.
+//! The leader's part of the clock: it stamps entries, and knows when the next one is needed.
 
 use std::{
-    future::pending,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use bytes::Bytes;
-use quorate_core::{StateMachine, sessions::Command};
-use tokio::{
-    sync::Notify,
-    time::{Instant, sleep, sleep_until},
-};
-use tracing::debug;
+use quorate_core::sessions::Command;
+use tokio::{sync::Notify, time::Instant};
 
 use super::{clock::Clock, timeline::Timeline};
-use crate::{
-    format::{
-        Formats,
-        envelope::{Envelope, Stamp},
-    },
-    node::divergence::NodeShared,
-};
+use crate::format::envelope::{Envelope, Stamp};
 
 /// The longest time between two stamps while timers are pending. A crash of the whole cluster loses up to this much.
 const TICK_INTERVAL: Duration = Duration::from_secs(10);
@@ -32,7 +21,7 @@ pub(crate) struct Stopwatch {
     origin: Instant,
     state: Mutex<State>,
     /// Notified when the next tick is due earlier than before.
-    earlier: Notify,
+    pub(crate) earlier: Notify,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -101,61 +90,16 @@ impl Stopwatch {
         Duration::from_micros(state.seen.now()) + state.seen_at.elapsed()
     }
 
+    /// Returns when the leader must append a tick, if no command comes first.
+    pub(crate) fn next_tick(&self) -> Option<Instant> {
+        self.lock().next_tick
+    }
+
     pub(crate) fn idle_ticks(&self) -> u64 {
         self.lock().idle_ticks
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl<M: StateMachine> NodeShared<M> {
-    /// Appends ticks while this node leads. Never returns.
-    pub(crate) async fn drive_timers(&self) {
-        loop {
-            let leader_changed = self.raft.leader_changed();
-            let is_leader = self.term_as_leader().is_some();
-            let next_tick = self.next_tick();
-            let until_due = async {
-                match next_tick {
-                    Some(next) if next <= Instant::now() => {}
-                    Some(next) => sleep_until(next).await,
-                    None => pending().await,
-                }
-            };
-            tokio::select! {
-                biased;
-                () = leader_changed => {}
-                () = self.monitor.stopwatch.earlier.notified(), if is_leader => {}
-                () = until_due => {
-                    // A command may have advanced the clock meanwhile.
-                    if self.next_tick() == next_tick && !self.tick().await {
-                        sleep(self.policy.tick / 10).await;
-                    }
-                }
-            }
-        }
-    }
-
-    /// On a leader with pending timers, records the time since the last stamp, which a restart could lose.
-    pub(crate) async fn tick_before_shutdown(&self) {
-        if self.next_tick().is_some() {
-            self.tick().await;
-        }
-    }
-
-    /// Returns when this node must append a tick, if at all.
-    fn next_tick(&self) -> Option<Instant> {
-        self.monitor.stopwatch.lock().next_tick.filter(|_| self.term_as_leader().is_some())
-    }
-
-    /// Returns whether the tick was applied.
-    async fn tick(&self) -> bool {
-        if self.monitor.formats() == Formats::First {
-            return false;
-        }
-        let result = self.submitter.submit_tick(Instant::now() + self.policy.tick).await;
-        result.inspect_err(|error| debug!(node = %self.raft.id(), %error, "a tick failed")).is_ok()
     }
 }

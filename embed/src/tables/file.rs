@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     env::StateDir,
-    state::{Damaged, disk::dir::Rejected},
+    state::{Damaged, disk::Rejected},
 };
 
 pub(super) const FILE: &str = "tables";

@@ -55,7 +55,7 @@
 //! # }
 //! ```
 //!
-//! Everything else on [`Node`] and [`Builder`] works as for a state in memory. `docs/tables.md` in the repository says
+//! Everything else on [`Node`](crate::Node) and [`Builder`](crate::Builder) works as for a state in memory. `docs/tables.md` in the repository says
 //! when to choose tables, and what they cost.
 //!
 //! # Failures
@@ -88,15 +88,11 @@ mod tests;
 mod tx;
 mod view;
 
-use std::{convert::Infallible, fmt, marker::PhantomData, sync::Arc};
+use std::{convert::Infallible, fmt, marker::PhantomData};
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{
-    builder::Builder,
-    node::Node,
-    state::{Context, OnDisk, sinks::Observer},
-};
+use crate::state::{Context, OnDisk};
 
 pub use key::{AsKey, Key, Prefix};
 #[doc(hidden)]
@@ -105,7 +101,7 @@ pub use scan::Scan;
 pub use tx::Tx;
 pub use view::View;
 
-/// Marks the [`Node`] and the [`Context`] of a [`TableService`] or [`TableApp`].
+/// Marks the [`Node`](crate::Node) and the [`Context`] of a [`TableService`] or [`TableApp`].
 pub type Tables<S> = OnDisk<Rows<S>>;
 
 /// The name and the types of a table. It exists from its first row on.
@@ -174,7 +170,7 @@ pub trait TableService: Sized + 'static {
     type Reply: Serialize + DeserializeOwned;
     /// The result of a command that is refused.
     type Error: Serialize + DeserializeOwned;
-    /// What [subscribers](Node::subscribe) receive.
+    /// What [subscribers](crate::Node::subscribe) receive.
     type Event: Clone + Send + 'static;
 
     /// See [`App::VERSION`](crate::App::VERSION).
@@ -230,26 +226,5 @@ impl<A: TableApp> TableService for A {
 
     fn required_version(command: &<A as TableApp>::Command) -> u32 {
         <A as TableApp>::required_version(command)
-    }
-}
-
-impl Builder {
-    /// Like [`Builder::start`], for a state in [tables](crate::tables). A new cluster's tables are empty.
-    ///
-    /// # Errors
-    /// As [`Builder::start`]. Also if the state is missing or damaged and no peer provides it within 30 s, or if it
-    /// belongs to another node.
-    pub async fn start_tables<S: TableService>(self) -> crate::Result<Node<Tables<S>>> {
-        self.start_tables_observed(None).await
-    }
-
-    /// Like [`Builder::start_tables`], for the simulator.
-    #[doc(hidden)]
-    pub async fn start_tables_observed<S: TableService>(
-        self,
-        observer: Option<Arc<dyn Observer<Tables<S>>>>,
-    ) -> crate::Result<Node<Tables<S>>> {
-        let cache_bytes = self.table_cache_bytes;
-        self.start_on_disk(move |dir| Rows::open(dir.clone(), cache_bytes), observer).await
     }
 }

@@ -23,7 +23,7 @@ use crate::{
         hash::{self, mix_bytes},
         write_command,
     },
-    state::disk::dir::Rejected,
+    state::disk::Rejected,
 };
 
 /// The memory that a change takes besides its key and row.

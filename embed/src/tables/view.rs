@@ -17,7 +17,7 @@ use super::{
     key::{self, sealed::Decode as _},
     scan::RawScan,
 };
-use crate::{format::printable, state::disk::dir::Rejected};
+use crate::{format::printable, state::disk::Rejected};
 
 /// A stored key, or a row: its hash as 8 little-endian bytes, and its encoded value.
 pub(super) type Raw = Arc<[u8]>;

@@ -216,10 +216,10 @@ impl<S: Replicate> Cluster<S> {
 
     fn builder(&self, position: usize) -> Builder {
         let peers = (0..self.nodes.len()).map(address);
-        let mut builder =
-            crate::builder::builder(self.dir(position)).advertise(address(position)).peers(peers);
-        builder.rig = Some((self.switch.port(position), self.clocks[position].clone()));
-        builder
+        let builder = crate::builder::builder(self.dir(position)).advertise(address(position)).peers(peers);
+        let port = self.switch.port(position);
+        let clock = self.clocks[position].clone();
+        builder.hooks(|hooks| hooks.network_and_clock = Some((port, clock)))
     }
 }
 

@@ -1,12 +1,13 @@
-//! Submits updates to the member list from any node.
+//! Reads the member list and submits updates to it, on any node.
 
 use std::time::Duration;
 
 use quorate_core::NodeId;
-use quorate_runtime_tokio::{Node, ProposeError};
+use quorate_runtime_tokio::{AnyMachine, Node, ProposeError, ReadError};
 use tokio::time::sleep;
 use tracing::debug;
 
+use super::erased::{AnyRegistry, RegistryType};
 use crate::members::{Change, Kind, MembershipError, Receipt, Registry, Request, Update};
 
 /// How often to check whether a request has ended.
@@ -22,16 +23,47 @@ pub(crate) enum UpdateError {
     Unknown,
 }
 
-pub(crate) struct Client<M: Registry> {
-    pub(crate) node: Node<M>,
+/// A Raft node whose state machine is a [`Registry`] of any type.
+#[derive(Clone)]
+pub(crate) struct Client {
+    pub(crate) node: Node<AnyMachine>,
     pub(crate) cluster: u64,
+    pub(crate) registry: RegistryType,
 }
 
-impl<M: Registry> Client<M> {
+impl Client {
+    pub(crate) fn new<M: Registry>(node: &Node<M>, cluster: u64) -> Self {
+        Self { node: node.clone().retype(), cluster, registry: RegistryType::of::<M>() }
+    }
+
+    /// Like [`Node::read`].
+    pub(crate) async fn read<R: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn AnyRegistry) -> R + Send + 'static,
+    ) -> Result<R, ReadError> {
+        let downcast = self.registry.downcast;
+        self.node.read(move |machine| read(downcast(machine))).await
+    }
+
+    /// Like [`Node::inspect`].
+    pub(crate) async fn inspect<R: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn AnyRegistry) -> R + Send + 'static,
+    ) -> Result<R, ReadError> {
+        let downcast = self.registry.downcast;
+        self.node.inspect(move |machine| read(downcast(machine))).await
+    }
+
+    /// Returns the leader that this node knows.
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        self.node.leadership().borrow().leader
+    }
+
     /// Proposes a change once. See [`Update::term`].
     pub(crate) async fn propose(&self, term: u64, change: Change) -> Result<Receipt, UpdateError> {
         let update = Update { cluster: self.cluster, term, change: Some(change) };
-        Ok(M::result(self.node.propose(M::command(&update)).await?)?)
+        let reply = self.node.propose((self.registry.command)(&update)).await?;
+        Ok((self.registry.result)(reply)?)
     }
 
     /// Proposes a change and returns whether it was applied. After a failure, any controller that still finds
@@ -55,14 +87,25 @@ impl<M: Registry> Client<M> {
                 result => break result?,
             }
         };
-        outcome(&self.node, receipt.number).await.ok_or(UpdateError::Unknown)??;
+        self.outcome(receipt.number).await.ok_or(UpdateError::Unknown)??;
         Ok(NodeId(receipt.id))
     }
-}
 
-impl<M: Registry> Clone for Client<M> {
-    fn clone(&self) -> Self {
-        Self { node: self.node.clone(), cluster: self.cluster }
+    /// Implements [`outcome`].
+    async fn outcome(&self, number: u64) -> Option<Result<(), MembershipError>> {
+        loop {
+            let list = self.inspect(|machine| machine.member_list().clone()).await.ok()?;
+            if let Some(outcome) = list.outcomes.into_iter().find(|outcome| outcome.number == number) {
+                return Some(match outcome.code {
+                    0 => Ok(()),
+                    code => Err(MembershipError::from_code(code, outcome.detail)),
+                });
+            }
+            if list.requests >= number && list.pending.is_none_or(|pending| pending.number != number) {
+                return None;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 }
 
@@ -71,17 +114,6 @@ impl<M: Registry> Clone for Client<M> {
 /// Returns `None` if the outcome is unknown, because the node cannot be read or later outcomes have displaced
 /// this one. The request may still take effect.
 pub async fn outcome<M: Registry>(node: &Node<M>, number: u64) -> Option<Result<(), MembershipError>> {
-    loop {
-        let list = node.inspect(|machine| machine.member_list().clone()).await.ok()?;
-        if let Some(outcome) = list.outcomes.into_iter().find(|outcome| outcome.number == number) {
-            return Some(match outcome.code {
-                0 => Ok(()),
-                code => Err(MembershipError::from_code(code, outcome.detail)),
-            });
-        }
-        if list.requests >= number && list.pending.is_none_or(|pending| pending.number != number) {
-            return None;
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+    // Only updates name the cluster.
+    Client::new(node, 0).outcome(number).await
 }

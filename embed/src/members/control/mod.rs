@@ -8,9 +8,11 @@
 //! | `reconcile` | Initializes the list and carries out membership requests | The leader |
 //! | `policy` | Decides how to handle a request | |
 //! | `peers` | Syncs the transport with the list, and detects this node's removal | Every node |
-//! | `client` | Submits updates and waits for their outcome | The caller |
+//! | `client` | Reads the list, submits updates and waits for their outcome | The caller |
+//! | `erased` | Hides the state machine's type from all of these | |
 
 mod client;
+mod erased;
 mod peers;
 mod policy;
 mod publish;
@@ -20,7 +22,6 @@ pub(crate) mod view;
 
 use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
-use quorate_core::NodeId;
 use quorate_runtime_tokio::{BoxFuture, Node};
 use tokio::{sync::watch, task::JoinSet};
 
@@ -28,6 +29,7 @@ use super::{Record, Registry};
 
 pub use client::outcome;
 pub(crate) use client::{Client, UpdateError};
+pub(crate) use erased::RegistryType;
 pub use peers::{Link, PeerControl, addresses};
 pub(crate) use reconcile::without_address;
 pub use register::NewStore;
@@ -135,8 +137,12 @@ impl Controllers {
     /// Starts the tasks.
     #[must_use]
     pub fn start<M: Registry>(node: &Node<M>, options: Options) -> Self {
+        Self::start_with(&Client::new(node, options.cluster), options)
+    }
+
+    pub(crate) fn start_with(client: &Client, options: Options) -> Self {
         let Options {
-            cluster,
+            cluster: _,
             mut configured,
             peers,
             cached,
@@ -147,16 +153,15 @@ impl Controllers {
             may_dial,
             is_admitted,
         } = options;
-        let client = Client { node: node.clone(), cluster };
-        let own = configured.iter().position(|member| member.id == node.id().0);
-        let own = own.map(|at| Record { version: M::VERSION, ..configured.remove(at) });
+        let own = configured.iter().position(|member| member.id == client.node.id().0);
+        let own = own.map(|at| Record { version: client.registry.version, ..configured.remove(at) });
         let (expel, expelled) = watch::channel(None);
         let channels: [_; 4] = std::array::from_fn(|_| watch::Sender::new(None));
         let [views, for_publish, for_reconcile, for_peers] =
             channels.each_ref().map(watch::Sender::subscribe);
         let hints = watch::Sender::default();
         let mut tasks = JoinSet::new();
-        tasks.spawn(view::observe(client.node.clone(), channels.into()));
+        tasks.spawn(view::observe(client.clone(), channels.into()));
         if let Some(own) = own {
             let (client, expel) = (client.clone(), expel.clone());
             tasks.spawn(async move {
@@ -175,7 +180,7 @@ impl Controllers {
         let policy = policy::Policy { max_learners, alone: matches!(peers, Peers::None) };
         tasks.spawn(reconcile::run(client.clone(), policy, configured.clone(), for_reconcile));
         if let Peers::Managed(transport) = peers {
-            let sync = peers::PeerSync::new(client, transport, configured, &cached, save, may_dial);
+            let sync = peers::PeerSync::new(client.clone(), transport, configured, &cached, save, may_dial);
             tasks.spawn(sync.run(for_peers, hints.subscribe(), expel, is_admitted));
         }
         Self { _tasks: tasks, expelled, views, hints }
@@ -191,9 +196,4 @@ impl Controllers {
             None => std::future::pending().await,
         }
     }
-}
-
-/// Returns the leader that `node` knows.
-pub(crate) fn leader<M: Registry>(node: &Node<M>) -> Option<NodeId> {
-    node.leadership().borrow().leader
 }

@@ -18,10 +18,10 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{
-    Client, Expelled, MayDial, SaveMembers, leader,
+    Client, Expelled, MayDial, SaveMembers,
     view::{View, Views},
 };
-use crate::members::{Record, Registry};
+use crate::members::Record;
 
 /// How often to check whether peers reject this node.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -98,8 +98,8 @@ pub fn addresses<'a>(urls: impl IntoIterator<Item = &'a String>) -> Option<PeerA
 }
 
 /// Tracks what has been passed to the transport.
-pub(super) struct PeerSync<M: Registry> {
-    client: Client<M>,
+pub(super) struct PeerSync {
+    client: Client,
     transport: Arc<dyn PeerControl>,
     /// The other members in this node's configuration.
     configured: Vec<Record>,
@@ -112,9 +112,9 @@ pub(super) struct PeerSync<M: Registry> {
     may_dial: Option<MayDial>,
 }
 
-impl<M: Registry> PeerSync<M> {
+impl PeerSync {
     pub(super) fn new(
-        client: Client<M>,
+        client: Client,
         transport: Arc<dyn PeerControl>,
         configured: Vec<Record>,
         cached: &[Record],
@@ -186,7 +186,7 @@ impl<M: Registry> PeerSync<M> {
         // A joining node knows only its configured peers, so it allows any peer until it is a member. A node
         // without a leader may have been offline while every member it knows was replaced, so it also allows
         // ids not yet assigned. Ids only increase, so removed members stay out.
-        let leader = leader(&self.client.node);
+        let leader = self.client.leader();
         let next = view.raft.next_id().0;
         let unknown = if leader.is_none() { next..next.saturating_add(NEWCOMERS) } else { 0..0 };
         let allowed = view.raft.contains(me).then(|| {

@@ -6,16 +6,16 @@ use super::{
     Client, Expelled, RETRY,
     view::{Views, newest},
 };
-use crate::members::{Change, Record, Registry, host_ports};
+use crate::members::{Change, Record, host_ports};
 
 /// Publishes `own`. After that, changes by others, such as new peer URLs, stand until the next start.
-pub(super) async fn run<M: Registry>(
-    client: Client<M>,
+pub(super) async fn run(
+    client: Client,
     mut own: Record,
     mut views: Views,
     expel: watch::Sender<Option<Expelled>>,
 ) {
-    own.version = client.node.inspect(M::supported_version).await.unwrap_or(own.version);
+    own.version = client.inspect(|machine| machine.supported_version()).await.unwrap_or(own.version);
     let mut published = false;
     while let Some(view) = newest(&mut views).await {
         if let Some(known) = view.member(client.cluster, own.id) {
@@ -67,11 +67,13 @@ mod tests {
     async fn a_stale_view_that_matches_does_not_prevent_publication() {
         let raft = Membership::of_voters([NodeId(1)]);
         let builder = Node::builder(NodeId(1)).store(MemoryStore::new(raft.clone()));
-        let node =
-            builder.start(Replica::new(Machine::new(Nothing), None, Arc::default()).unwrap()).await.unwrap();
-        let client = Client { node: node.clone(), cluster: 7 };
+        let node = builder
+            .start(Replica::new::<crate::Plain<_>>(Machine::new(Nothing), Arc::default()).unwrap())
+            .await
+            .unwrap();
+        let client = Client::new(&node, 7);
         let view = async |current| {
-            let list = node.read(|machine| machine.member_list().clone()).await.unwrap();
+            let list = client.read(|machine| machine.member_list().clone()).await.unwrap();
             Arc::new(View { current, list, raft: raft.clone(), is_committed: true })
         };
         let record = |name: &str| Record { id: 1, name: name.into(), version: PROTOCOL, ..Record::default() };
@@ -81,7 +83,7 @@ mod tests {
         let (views, seen) = watch::channel(Some(view(false).await));
         client.propose(0, Change::Publish(record("changed since"))).await.unwrap();
 
-        tokio::spawn(run(client, record("configured"), seen, watch::Sender::default()));
+        tokio::spawn(run(client.clone(), record("configured"), seen, watch::Sender::default()));
         // On this single-threaded runtime, the task sees the stale view first.
         views.send_replace(Some(view(true).await));
         let published = async {

@@ -17,18 +17,13 @@ use super::{
     policy::{Decision, Policy, after_refusal, replaced_by},
     view::{Views, newest},
 };
-use crate::members::{Change, MemberList, Outcome, RaftMembers, Record, Registry};
+use crate::members::{Change, MemberList, Outcome, RaftMembers, Record};
 
 /// Delay after a successful step, to let it take effect.
 const STEP_DELAY: Duration = Duration::from_millis(20);
 
 /// Reconciles whenever this node is the leader. `known` lists the other members in its configuration.
-pub(super) async fn run<M: Registry>(
-    client: Client<M>,
-    policy: Policy,
-    known: Vec<Record>,
-    mut views: Views,
-) {
+pub(super) async fn run(client: Client, policy: Policy, known: Vec<Record>, mut views: Views) {
     let mut leadership = client.node.leadership();
     while let Some(view) = newest(&mut views).await {
         let (now, list) = (*leadership.borrow_and_update(), &view.list);
@@ -49,10 +44,10 @@ pub(super) async fn run<M: Registry>(
 }
 
 /// Performs one step. Returns `None` if it must be retried later.
-async fn step<M: Registry>(client: &Client<M>, term: u64, policy: Policy, known: &[Record]) -> Option<()> {
+async fn step(client: &Client, term: u64, policy: Policy, known: &[Record]) -> Option<()> {
     let node = &client.node;
     // A linearizable read sees everything earlier leaders committed, so no finished step is repeated.
-    let list = node.read(|machine| machine.member_list().clone()).await.ok()?;
+    let list = client.read(|machine| machine.member_list().clone()).await.ok()?;
     let status = node.status().await.ok()?;
     let raft = &status.raft;
     if list.cluster != client.cluster {

@@ -10,8 +10,8 @@ use quorate_runtime_tokio::ProposeError;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::{Client, Expelled, RETRY, UpdateError, leader};
-use crate::members::{Change, MembershipError, Record, Registry};
+use super::{Client, Expelled, RETRY, UpdateError};
+use crate::members::{Change, MembershipError, Record};
 
 /// A store that, as far as its node knows, is not yet registered with the cluster.
 #[derive(Clone, Default, Debug)]
@@ -25,16 +25,12 @@ pub struct NewStore {
 }
 
 /// Relies on the leader's reply, because a node that has lost its store may no longer receive the log.
-pub(super) async fn run<M: Registry>(
-    client: &Client<M>,
-    own: &Record,
-    store: NewStore,
-) -> Result<(), Expelled> {
+pub(super) async fn run(client: &Client, own: &Record, store: NewStore) -> Result<(), Expelled> {
     let marker = store.marker.as_deref();
     let (mut is_unsure, mut is_noted) = (store.may_be_registered, store.may_be_registered);
     loop {
         // Write the marker first, so that after a crash the next run knows it may have registered.
-        let has_leader = leader(&client.node).is_some();
+        let has_leader = client.leader().is_some();
         is_noted = is_noted || (has_leader && marker.is_none_or(note_attempt));
         if has_leader && is_noted {
             match client.propose(0, Change::Claim(own.clone())).await {

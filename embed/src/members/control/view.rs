@@ -3,11 +3,11 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use quorate_core::Membership;
-use quorate_runtime_tokio::Node;
+use quorate_runtime_tokio::{AnyMachine, Node};
 use tokio::{sync::watch, time::sleep};
 
-use super::RETRY;
-use crate::members::{MemberList, Record, Registry};
+use super::{Client, RETRY};
+use crate::members::{MemberList, Record};
 
 /// Minimum interval between samples.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -30,13 +30,14 @@ pub(crate) struct View {
 pub(crate) type Views = watch::Receiver<Option<Arc<View>>>;
 
 /// Samples the list whenever the node makes progress, until it stops.
-pub(super) async fn observe<M: Registry>(node: Node<M>, channels: Vec<watch::Sender<Option<Arc<View>>>>) {
+pub(super) async fn observe(client: Client, channels: Vec<watch::Sender<Option<Arc<View>>>>) {
+    let node = &client.node;
     let mut progress = node.progress();
-    let (mut current, mut until_current) = (false, pin!(until_current(&node)));
+    let (mut current, mut until_current) = (false, pin!(until_current(node)));
     loop {
         progress.mark_unchanged();
         let Ok(status) = node.status().await else { return };
-        let Ok(list) = node.inspect(|machine| machine.member_list().clone()).await else {
+        let Ok(list) = client.inspect(|machine| machine.member_list().clone()).await else {
             sleep(RETRY).await;
             continue;
         };
@@ -57,7 +58,7 @@ pub(super) async fn observe<M: Registry>(node: Node<M>, channels: Vec<watch::Sen
 }
 
 /// Waits until the state includes everything committed before now. Returns `false` if the node stops first.
-async fn until_current<M: Registry>(node: &Node<M>) -> bool {
+async fn until_current(node: &Node<AnyMachine>) -> bool {
     while node.read(|_machine| ()).await.is_err() {
         tokio::select! {
             biased;

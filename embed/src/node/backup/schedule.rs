@@ -7,7 +7,7 @@ use std::{
 };
 
 use quorate_core::{NodeId, StateMachine};
-use quorate_runtime_tokio as runtime;
+use quorate_runtime_tokio::{self as runtime, AnyMachine, BoxFuture};
 use quorate_storage_redb::RedbStore;
 use tokio::{
     sync::watch,
@@ -107,6 +107,25 @@ impl Schedule {
         cluster: u64,
         report: watch::Sender<Progress>,
     ) {
+        self.run_boxed(raft.clone().retype(), cluster, report).await;
+    }
+
+    /// Boxes the future, so that it is compiled in no other crate.
+    fn run_boxed(
+        self,
+        raft: runtime::Node<AnyMachine>,
+        cluster: u64,
+        report: watch::Sender<Progress>,
+    ) -> BoxFuture<()> {
+        Box::pin(async move { self.run_forever(&raft, cluster, report).await })
+    }
+
+    async fn run_forever(
+        self,
+        raft: &runtime::Node<AnyMachine>,
+        cluster: u64,
+        report: watch::Sender<Progress>,
+    ) {
         let interval = self.interval;
         let node = raft.id();
         let files = Files::new(self.dir.clone(), cluster, node, self.keep);
@@ -161,7 +180,7 @@ impl Runner {
     }
 
     /// Takes one backup.
-    async fn take<M: StateMachine>(&self, raft: &runtime::Node<M>, cluster: u64) -> Result<()> {
+    async fn take(&self, raft: &runtime::Node<AnyMachine>, cluster: u64) -> Result<()> {
         // This comes first, so that a mount that already hangs does not pin a copy of the state.
         self.access(Files::remove_leftovers).await?;
 

@@ -69,7 +69,8 @@ pub(super) struct EngineDir {
 }
 
 /// An open engine.
-pub(crate) struct Opened<E> {
+#[expect(missing_debug_implementations, reason = "it is not exported")]
+pub struct Opened<E> {
     pub(super) engine: E,
     pub(super) dir: Arc<EngineDir>,
     /// Whether the next checkpoint must remove [`UNFINISHED`].
@@ -79,7 +80,7 @@ pub(crate) struct Opened<E> {
 }
 
 /// Opens the engine on another thread, and returns it with its last checkpoint.
-pub(crate) async fn open<E: Engine>(
+pub(super) async fn open<E: Engine>(
     context: MachineContext,
     monitor: Arc<Monitor>,
     open: Arc<impl Fn(&Arc<dyn StateDir>) -> Result<E, StateError> + Send + Sync + 'static>,

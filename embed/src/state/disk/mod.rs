@@ -2,42 +2,36 @@
 //!
 //! Its snapshot is its [`Timeline`], [`HEADER`], and the engine's export.
 
-pub(crate) mod dir;
+mod adapter;
+mod dir;
 
 use std::{
     fmt,
     io::{BufReader, Read as _, Write as _},
     mem,
-    ops::RangeInclusive,
-    panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
 };
 
 use bytes::Bytes;
 use quorate_core::{Entry, Frozen, LogId, PendingCheckpoint, Sink, Source, StateError, StateMachine};
-use tokio::sync::oneshot;
 
 use super::{
-    context::Context,
     engine::{Damaged, Engine, Export, OnDisk},
     executor::Executor,
-    replicate::Reading,
-    run::{Failure, Steps},
     sinks::Sinks,
     timeline::Timeline,
 };
-#[cfg(feature = "virtual-time")]
-use crate::env::StateDir;
 use crate::{
-    env::state_dir::UNFINISHED,
+    env::{MachineContext, StateDir, state_dir::UNFINISHED},
     error::Error,
     format::{
-        envelope::Envelope,
         markers::ON_DISK,
         stream::{BUFFER_BYTES, Stream, stream},
     },
 };
-use dir::{EngineDir, Opened, Rejected, Saved};
+use dir::{EngineDir, Opened, Saved};
+
+pub(crate) use dir::Rejected;
 
 /// The marker, and the format's version.
 const HEADER: [u8; 2] = [ON_DISK, 1];
@@ -53,7 +47,16 @@ pub struct DiskMachine<E> {
 }
 
 impl<E: Engine> DiskMachine<E> {
-    pub(super) fn new((opened, saved): (Opened<E>, Saved), sinks: Sinks<OnDisk<E>>) -> Self {
+    /// Opens the engine on another thread, and continues from its last checkpoint.
+    pub(crate) async fn open(
+        context: MachineContext,
+        open: Arc<impl Fn(&Arc<dyn StateDir>) -> Result<E, StateError> + Send + Sync + 'static>,
+        sinks: Sinks<OnDisk<E>>,
+    ) -> Result<Self, Error> {
+        Ok(Self::new(dir::open(context, sinks.monitor.clone(), open).await?, sinks))
+    }
+
+    fn new((opened, saved): (Opened<E>, Saved), sinks: Sinks<OnDisk<E>>) -> Self {
         let mut executor = Executor::NEW;
         executor.connect(sinks);
         executor.restore::<OnDisk<E>>(saved.timeline);
@@ -68,45 +71,6 @@ impl<E: Engine> DiskMachine<E> {
         sinks: Sinks<OnDisk<E>>,
     ) -> Result<Self, StateError> {
         Ok(Self::new(EngineDir::new(dir, None, sinks.monitor.clone()).open(&[], open)?, sinks))
-    }
-
-    pub(super) fn view(&self) -> &E::View {
-        self.opened.engine.view()
-    }
-
-    pub(crate) fn migrate(
-        &mut self,
-        entry: LogId,
-        envelope: Option<Envelope>,
-        versions: RangeInclusive<u32>,
-    ) {
-        self.is_dirty = true;
-        self.executor.migrate::<OnDisk<E>>(&mut self.opened, entry, envelope, versions);
-    }
-
-    pub(crate) fn reset_clock(&mut self, entry: LogId, envelope: Envelope) {
-        self.is_dirty = true;
-        self.executor.reset_clock::<OnDisk<E>>(entry, envelope);
-    }
-
-    pub(super) fn begin_read<R: Send + 'static>(
-        &self,
-        read: impl FnOnce(&E::View) -> R + Send + 'static,
-    ) -> Reading<R> {
-        let Some(view) = self.opened.engine.detach() else { return Reading::Done(read(self.view())) };
-        let dir = self.opened.dir.clone();
-        Reading::Running(Box::pin(async move {
-            let permit = dir.readers.clone().acquire_owned().await;
-            let (sender, result) = oneshot::channel();
-            dir.files.clone().spawn(Box::new(move || {
-                let result = run_read::<E, R>(&dir, &view, read);
-                let _cancelled = sender.send(result);
-                drop(permit);
-            }));
-            result
-                .await
-                .unwrap_or_else(|_| Err(Error::Unavailable("the node's runtime was shut down".into())))
-        }))
     }
 
     fn import(&mut self, input: &mut BufReader<impl std::io::Read>) -> Result<(), StateError> {
@@ -127,53 +91,6 @@ impl<E: Engine> DiskMachine<E> {
         self.opened.engine.import(input)?;
         self.executor.restore::<OnDisk<E>>(timeline);
         Ok(())
-    }
-}
-
-fn run_read<E: Engine, R>(
-    dir: &EngineDir,
-    view: &E::View,
-    read: impl FnOnce(&E::View) -> R,
-) -> Result<R, Error> {
-    let result = catch_unwind(AssertUnwindSafe(|| E::run_read(view, read))).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-        Error::Refused(format!("the read panicked: {}", text.unwrap_or("no message")))
-    });
-    result?.map_err(|error| match error.downcast_ref() {
-        Some(Rejected::Closed) => Error::Unavailable(error.to_string()),
-        Some(_) => Error::Refused(error.to_string()),
-        None => dir.fail(&error).into(),
-    })
-}
-
-impl<E: Engine> Opened<E> {
-    fn failure(&self, error: &StateError) -> Failure {
-        match error.downcast_ref() {
-            Some(Rejected::Encode(why)) => Failure::Refused(why.clone()),
-            _ => Failure::Fatal(self.dir.fail(error).to_string()),
-        }
-    }
-}
-
-impl<E: Engine> Steps for OnDisk<E> {
-    type Target = Opened<E>;
-
-    fn step(
-        opened: &mut Opened<E>,
-        command: E::Command,
-        cx: &mut Context<Self>,
-    ) -> Result<E::Reply, Failure> {
-        opened.engine.apply(command, cx).map_err(|error| opened.failure(&error))
-    }
-
-    fn switch(opened: &mut Opened<E>, version: u32, cx: &mut Context<Self>) -> Result<(), Failure> {
-        opened.engine.migrate(version, cx).map_err(|error| opened.failure(&error))
-    }
-
-    fn inspect(opened: &Opened<E>, look: impl FnOnce(&E::View, Option<u64>)) -> Result<(), String> {
-        let Opened { engine, dir, .. } = opened;
-        let looked = E::run_read(engine.view(), |view| look(view, Some(engine.state_hash())));
-        looked.map_err(|error| dir.fail(&error).to_string())
     }
 }
 

@@ -1,14 +1,13 @@
 //! The [`StateMachine`] that runs a [`Service`].
 
-pub(crate) mod snapshot;
-
-use std::ops::RangeInclusive;
+mod adapter;
+mod snapshot;
 
 use bytes::Bytes;
-use quorate_core::{Entry, Frozen, LogId, Source, StateError, StateMachine};
+use quorate_core::{Entry, Frozen, Source, StateError, StateMachine};
 
 use super::{executor::Executor, service::Service, sinks::Sinks};
-use crate::format::{CodecError, Formats, envelope::Envelope};
+use crate::format::envelope::Envelope;
 use snapshot::{FrozenApp, SnapshotOptions};
 
 /// Decoding a larger command takes too long to do inline.
@@ -47,21 +46,6 @@ impl<S: Service> Machine<S> {
     pub(crate) fn connected_to(mut self, sinks: Sinks<S>) -> Self {
         self.executor.connect(sinks);
         self
-    }
-
-    /// Migrates to each of `versions`, in the log entry `entry`.
-    pub(crate) fn migrate(
-        &mut self,
-        entry: LogId,
-        envelope: Option<Envelope>,
-        versions: RangeInclusive<u32>,
-    ) {
-        self.executor.migrate::<S>(&mut self.app, entry, envelope, versions);
-    }
-
-    /// Returns bytes from which [`StateMachine::restore`] recreates the initial state.
-    pub(crate) fn export(&self) -> Result<Bytes, CodecError> {
-        snapshot::read_back(&self.app, Formats::All).map(|(bytes, _)| bytes)
     }
 }
 

@@ -89,7 +89,7 @@ pub(super) fn read_back<A: Service>(app: &A, formats: Formats) -> Result<(Bytes,
 }
 
 /// Returns whether equal copies of `app` have different hashes, and logs an error if so.
-pub(crate) fn has_arbitrary_hash<A: Service>(app: &A) -> bool {
+pub(super) fn has_arbitrary_hash<A: Service>(app: &A) -> bool {
     let is_arbitrary = codec::encode(app).is_ok_and(|bytes| varies(&bytes, A::state_hash));
     if is_arbitrary {
         error!(

@@ -372,11 +372,13 @@ impl World {
             .event_buffer(self.plan.event_buffer)
             .table_cache_bytes(self.plan.table_cache)
             .config(|config| config.snapshots = self.plan.snapshots.clone())
-            .environment(Environment {
-                network: Some(Arc::new(port)),
-                disk: dir.clone(),
-                random: dir.clone(),
-                clock: dir,
+            .hooks(|hooks| {
+                hooks.environment = Some(Environment {
+                    network: Some(Arc::new(port)),
+                    disk: dir.clone(),
+                    random: dir.clone(),
+                    clock: dir,
+                });
             })
     }
 

@@ -10,6 +10,7 @@ use std::{
 use quorate::{
     Node, Typed,
     service::Service,
+    simulation,
     tables::{TableService, Tables},
 };
 
@@ -149,7 +150,7 @@ impl<S: Typed<Command: Debug, Reply: Debug, Event: Debug, State: Debug>> AppBuil
         inherit: fn(&Condition<S>) -> Condition<T>,
     ) -> AppBuilder<T> {
         let Self { program, previous, mut settings, .. } = self;
-        let is_downgrade = T::RELEASE < S::RELEASE;
+        let is_downgrade = simulation::version::<T>() < simulation::version::<S>();
         settings.mistake = settings
             .mistake
             .or(previous.map(|_| "`upgrade_to` was called twice: simulate each upgrade on its own"))

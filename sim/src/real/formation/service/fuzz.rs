@@ -71,7 +71,7 @@ fn execute<S: Replicate>(
         migrate(machine, entry, version);
     } else if let reply = machine.apply(entry).into()
         && !reply.is_empty()
-        && let Err(error) = S::decode(reply)
+        && let Err(error) = simulation::decode_reply::<S>(reply)
     {
         return Err(Broken("encoding", format!("a reply would not reach its caller: {error}")));
     }

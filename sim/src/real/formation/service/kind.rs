@@ -37,7 +37,7 @@ impl<S: Service + Debug, F: Fn() -> S + Send + Sync> Kind<S> for InMemory<F> {
     }
 
     fn start(&self, builder: Builder, watcher: Watcher<S>) -> BoxFuture<quorate::Result<Node<S>>> {
-        Box::pin(builder.start_observed(self.0(), Some(watcher)))
+        Box::pin(builder.hooks(|hooks| hooks.observe(watcher)).start(self.0()))
     }
 
     fn replica(&self, version: u32, watcher: Watcher<S>) -> Box<dyn Replica> {
@@ -65,7 +65,7 @@ impl<S: TableService> Kind<Tables<S>> for InTables {
         builder: Builder,
         watcher: Watcher<Tables<S>>,
     ) -> BoxFuture<quorate::Result<Node<Tables<S>>>> {
-        Box::pin(builder.start_tables_observed(Some(watcher)))
+        Box::pin(builder.hooks(|hooks| hooks.observe(watcher)).start_tables())
     }
 
     fn replica(&self, version: u32, watcher: Watcher<Tables<S>>) -> Box<dyn Replica> {

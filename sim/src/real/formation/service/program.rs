@@ -112,7 +112,7 @@ impl<S: Typed> Clone for Program<S> {
 
 impl<S: Printable> AnyProgram for Program<S> {
     fn version(&self) -> u32 {
-        S::RELEASE
+        simulation::version::<S>()
     }
 
     fn is_on_disk(&self) -> bool {
@@ -163,7 +163,8 @@ impl<S: Printable> AnyProgram for Program<S> {
 
     fn command(&self, version: u32, rng: &mut Random) -> Result<Option<Bytes>, Broken> {
         let command = rng.pick(&self.commands).map(|next| next(rng));
-        let Some(command) = command.filter(|command| S::required_version(command) <= version) else {
+        let Some(command) = command.filter(|command| simulation::required_version::<S>(command) <= version)
+        else {
             return Ok(None);
         };
         let encoded = simulation::encode_command(&command);

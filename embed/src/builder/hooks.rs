@@ -1,0 +1,36 @@
+//! [`Hooks`]: what the simulator and a test cluster replace or watch in a node.
+
+use std::{any::Any, sync::Arc};
+
+use crate::{
+    env::{Clock, Environment, Network},
+    error::{Error, Result},
+    state::{Replicate, sinks::Observer},
+};
+
+/// What the simulator replaces or watches in a node. By default, nothing.
+#[derive(Clone, Default, Debug)]
+pub struct Hooks {
+    /// Replaces everything outside the process.
+    pub environment: Option<Environment>,
+    /// Replaces only the network and the clock, in a test cluster.
+    pub(crate) network_and_clock: Option<(Arc<dyn Network>, Arc<dyn Clock>)>,
+    /// Holds an `Arc<dyn Observer<S>>`, because a builder does not know `S`.
+    observer: Option<Arc<dyn Any + Send + Sync>>,
+}
+
+impl Hooks {
+    /// Shows every step of the node's state to `observer`.
+    #[cfg(feature = "virtual-time")]
+    pub fn observe<S: Replicate>(&mut self, observer: Arc<dyn Observer<S>>) {
+        self.observer = Some(Arc::new(observer));
+    }
+
+    pub(super) fn observer<S: Replicate>(&self) -> Result<Option<Arc<dyn Observer<S>>>> {
+        let Some(observer) = &self.observer else { return Ok(None) };
+        match observer.downcast_ref() {
+            Some(observer) => Ok(Some(Arc::clone(observer))),
+            None => Err(Error::Config("the simulator's observer is for another type of state".into())),
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Checks a builder's settings, and derives those of the layers below. Nothing here is generic.
+
+use std::{sync::Arc, time::Duration};
+
+use quorate_runtime_tokio::SnapshotLimits;
+
+use super::Builder;
+use crate::{
+    cluster::{RaftBuilder, Settings, Start, address::Address, system},
+    env::{Boxed, Environment},
+    error::{Error, Result},
+    format::envelope,
+    members::control::RegistryType,
+    node::{Limits, Options, Policy, entry_overhead},
+    replica::{PROTOCOL, Release},
+    state::{Kind, Monitor},
+};
+
+/// The highest [`Builder::max_command_bytes`]. With its overhead, such a command fits into the largest log entry.
+const MAX_COMMAND_BYTES: usize = 31 << 20;
+
+/// The highest [`Builder::event_buffer`].
+const MAX_EVENT_BUFFER: usize = 1 << 24;
+
+/// A longer [`Builder::propose_timeout`] is cut to this, so that no deadline overflows.
+const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// How much faster than its rate a state on disk may be sent, while proposals stay fast.
+const SNAPSHOT_SPEEDUP: u32 = 16;
+
+/// The checked settings of a [`Node`](crate::Node). They serve for each attempt to start it.
+pub(super) struct Plan {
+    builder: Builder,
+    pub(super) options: Options,
+    /// The version that the member list shows for this release.
+    version: u32,
+    snapshot_speedup: u32,
+}
+
+impl Plan {
+    /// Checks the settings for a state of this `kind`, whose release has the version `app`.
+    pub(super) fn new(
+        mut builder: Builder,
+        kind: Kind,
+        app: u32,
+        initial_hash: Option<u64>,
+    ) -> Boxed<'static, Result<Self>> {
+        Box::pin(async move {
+            let limits = builder.limits(kind.uses_context()).map_err(Error::Config)?;
+            let event_buffer = builder.event_buffer;
+            if !(1..=MAX_EVENT_BUFFER).contains(&event_buffer) {
+                return Err(Error::Config(format!(
+                    "event_buffer is {event_buffer}, but must be from 1 to 16,777,216"
+                )));
+            }
+            if let Some(backups) = &builder.backups {
+                backups.validate()?;
+                backups.check_first_start(&builder.dir).await?;
+            }
+
+            // A state in memory may have no hash, and then there is nothing to compare.
+            let config = &mut builder.config;
+            if !kind.is_on_disk() && initial_hash.is_none() {
+                config.state_hash_every = None;
+            }
+
+            let mut snapshot_speedup = 1;
+            if kind.is_on_disk() && config.snapshot_limits == SnapshotLimits::default() {
+                // A peer waits for every snapshot, and the database cannot reuse its space meanwhile.
+                config.snapshot_limits.take_rate = None;
+                snapshot_speedup = SNAPSHOT_SPEEDUP;
+            }
+
+            let policy = Policy {
+                tick: config.election_timeout,
+                compares: config.state_hash_every.is_some(),
+                stops: builder.stop_on_divergence,
+            };
+            let backups = builder.backups.clone();
+            let options = Options { kind, policy, limits, initial_hash, backups, health: builder.health() };
+            let version = Release { protocol: PROTOCOL, app }.pack();
+            Ok(Self { builder, options, version, snapshot_speedup })
+        })
+    }
+
+    pub(super) const fn event_buffer(&self) -> usize {
+        // Only a service with a context has events.
+        if self.options.kind.uses_context() { self.builder.event_buffer } else { 1 }
+    }
+
+    pub(super) fn begin(&self, registry: RegistryType) -> Boxed<'static, Result<Start>> {
+        self.builder.clone().begin(self.version, registry, self.options.kind.is_on_disk())
+    }
+
+    /// Adjusts Raft's settings for the replica that reports to `monitor`.
+    pub(super) fn tune(&self, raft: RaftBuilder, monitor: &Arc<Monitor>) -> RaftBuilder {
+        let raft = raft.leader_preference(self.builder.priority).max_snapshot_speedup(self.snapshot_speedup);
+
+        // The commands of a hand-written state machine may look like envelopes.
+        if !self.options.kind.is_typed() {
+            return raft;
+        }
+        let monitor = monitor.clone();
+        raft.stamp_proposals(move |proposal| monitor.stopwatch.stamp(proposal))
+    }
+}
+
+impl Builder {
+    /// Binds the port and locks the directory, for a member that publishes `version`.
+    pub(super) fn begin(
+        self,
+        version: u32,
+        registry: RegistryType,
+        has_engine: bool,
+    ) -> Boxed<'static, Result<Start>> {
+        Box::pin(async move {
+            let settings = self.settings(version).map_err(Error::Config)?;
+            let environment = match (self.hooks.environment, self.hooks.network_and_clock) {
+                (Some(environment), _) => environment,
+                (None, Some((network, clock))) => Environment {
+                    network: Some(network),
+                    clock,
+                    ..system::environment(self.dir, has_engine, None, None, None).await?
+                },
+                (None, None) => {
+                    let credentials = self.credentials.transpose().map_err(Error::Config)?;
+                    let advertise = settings.advertise.as_ref();
+                    system::environment(self.dir, has_engine, advertise, self.listen, credentials.as_ref())
+                        .await?
+                }
+            };
+            Start::begin(settings, environment, registry).await
+        })
+    }
+
+    /// Returns the limits of commands, and makes room for the largest in the log.
+    fn limits(&mut self, has_envelope: bool) -> Result<Limits, String> {
+        if self.propose_timeout.is_zero() {
+            return Err("propose_timeout must not be zero".into());
+        }
+        let log_bytes = &mut self.config.limits.max_uncommitted_bytes;
+        if let Some(bytes) = self.max_command_bytes {
+            if !(1..=MAX_COMMAND_BYTES).contains(&bytes) {
+                return Err(format!("max_command_bytes is {bytes}, but must be from 1 to 31 MiB"));
+            }
+            // A fenced command always has an envelope.
+            *log_bytes = (bytes + entry_overhead() + envelope::BYTES).max(*log_bytes);
+        }
+        let entry_bytes =
+            log_bytes.saturating_sub(entry_overhead() + if has_envelope { envelope::BYTES } else { 0 });
+        let command_bytes = self.max_command_bytes.unwrap_or(entry_bytes);
+        Ok(Limits { timeout: self.propose_timeout.min(YEAR), command_bytes, entry_bytes })
+    }
+
+    pub(super) fn settings(&self, version: u32) -> Result<Settings, String> {
+        self.config.validate().map_err(|error| error.to_string())?;
+        let advertise = self.advertise.as_deref().map(Address::parse).transpose();
+        let advertise = advertise.map_err(|why| format!("advertised address: {why}"))?;
+        let peers = Address::parse_list(&self.peers).map_err(|why| format!("peers: {why}"))?;
+        if advertise.is_none() && (!peers.is_empty() || self.listen.is_some()) {
+            return Err("a node with peers needs an advertised address, at which they reach it".into());
+        }
+        if self.join_only && peers.iter().all(|peer| Some(peer) == advertise.as_ref()) {
+            return Err("a node that may only join a cluster needs the address of at least one member".into());
+        }
+        if self.join_only && self.restore.is_some() {
+            return Err(
+                "a node that may only join a cluster cannot restore a backup; remove one of the settings"
+                    .into(),
+            );
+        }
+        Ok(Settings {
+            advertise,
+            peers,
+            name: self.name.clone(),
+            client_urls: self.client_urls.clone(),
+            join_only: self.join_only,
+            max_learners: self.max_learners,
+            config: self.config.clone(),
+            version,
+            restore: self.restore.clone(),
+            health: self.health(),
+        })
+    }
+}

@@ -1,0 +1,215 @@
+//! The calls that start a node, one for each kind of state.
+//!
+//! This code is compiled again for each type of state, so it only erases that type and calls boxed steps.
+
+use std::{
+    future::ready,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use quorate_core::{StateError, StateMachine};
+use quorate_runtime_tokio::{self as runtime, AnyMachine};
+
+use super::{Builder, builder, plan::Plan};
+use crate::{
+    cluster::{self, Member, RaftBuilder},
+    env::{MachineContext, StateDir},
+    error::{Error, Result},
+    members::{Registry, control::RegistryType},
+    node::{AnyNode, Node},
+    replica::{MAX_APP_VERSION, Replica},
+    state::{
+        Adapter as _, DiskMachine, Engine, Machine, Monitor, OnDisk, Plain, Replicate, Service,
+        events::Publisher, sinks::Sinks,
+    },
+    tables::{Rows, TableService, Tables},
+};
+
+/// Starts one durable node without peers, which keeps its data in `dir`. To grow it later, start it with
+/// [`builder()`] instead.
+///
+/// # Errors
+/// As [`Builder::start`].
+pub async fn open<A: Service>(dir: impl Into<PathBuf>, app: A) -> Result<Node<A>> {
+    builder(dir).start(app).await
+}
+
+impl Builder {
+    /// Starts the node. `app` is the state at [version](crate::App#upgrades) 1, before the first command. A new
+    /// cluster stores its first leader's value and uses that from then on; a node with another one logs a warning.
+    ///
+    /// Returns once the node has caught up with a quorum, votes unless it was added as a learner, and has compared its
+    /// state with any peers that report theirs. Until then it waits, and logs the reason through `tracing`, so start
+    /// the nodes of one process concurrently. Cancelling the call is safe; the port and the directory are released a
+    /// moment later.
+    ///
+    /// # Errors
+    /// If a setting is invalid, the directory or the port cannot be used, the node was removed, its data is
+    /// damaged and it has no peers, or its snapshot is damaged and no peer provides one within 30 s. Also if its
+    /// release is older than the cluster's version, or computes another state.
+    pub async fn start<A: Service>(self, app: A) -> Result<Node<A>> {
+        let mut machine = Machine::new(app);
+        machine.snapshots.verify = self.verify_snapshots;
+        machine.snapshots.store_hash = true;
+        machine.snapshots.enforce_hash = self.stop_on_divergence;
+
+        let initial_hash = machine.state_hash();
+        self.start_node(Ok(initial_hash), move |_, sinks| ready(Ok(machine.clone().connected_to(sinks))))
+            .await
+    }
+
+    /// Like [`Builder::start`], for a state in [tables](crate::tables). A new cluster's tables are empty.
+    ///
+    /// # Errors
+    /// As [`Builder::start`]. Also if the state is missing or damaged and no peer provides it within 30 s, or if it
+    /// belongs to another node.
+    pub async fn start_tables<S: TableService>(self) -> Result<Node<Tables<S>>> {
+        let cache_bytes = self.table_cache_bytes;
+        self.start_on_disk(move |dir| Rows::open(dir.clone(), cache_bytes)).await
+    }
+
+    /// Like [`Builder::start`], for a state in your own [database](crate::engine). `open` opens or creates it in the
+    /// given directory, which is `state` in the node's own and must start out empty. It may block, and may be called several times.
+    ///
+    /// # Errors
+    /// As [`Builder::start_tables`].
+    pub async fn start_engine<E: Engine>(
+        self,
+        open: impl Fn(&Path) -> Result<E, StateError> + Send + Sync + 'static,
+    ) -> Result<Node<OnDisk<E>>> {
+        self.start_on_disk(move |dir| open(dir.path())).await
+    }
+
+    /// **Advanced.** Like [`Builder::start`], for a hand-written state machine. `new` returns an empty one, and is
+    /// called again if the node has to replace its data. The machine must keep its state in memory; for one on disk,
+    /// see [`Builder::start_engine`].
+    ///
+    /// It has no versions and no recorded initial state. To roll out another `state_hash`, turn off
+    /// [`stop_on_divergence`](Builder::stop_on_divergence) until all nodes have it.
+    ///
+    /// # Errors
+    /// As [`Builder::start`].
+    pub async fn start_machine<M: StateMachine>(self, mut new: impl FnMut() -> M) -> Result<Node<Plain<M>>> {
+        // Creating a replica refuses a state machine that it cannot run.
+        let replica = Replica::new::<Plain<M>>(new(), Arc::default());
+        let initial_hash = replica.map(|replica| replica.machine().state_hash());
+        self.start_node(initial_hash, move |_, _| ready(Ok(new()))).await
+    }
+
+    /// **Advanced.** Starts a state machine that holds the [member list](crate::members) itself, without sessions.
+    /// `tune` adjusts the runtime's builder.
+    ///
+    /// Returns as soon as the node has a store and runs, without waiting for a quorum. It supports neither
+    /// [`backups`](Builder::backups) nor [`health`](Builder::health).
+    ///
+    /// # Errors
+    /// As [`Builder::start`].
+    pub async fn start_member<M: Registry>(
+        self,
+        mut new: impl FnMut() -> M,
+        mut tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
+    ) -> Result<Member<M>> {
+        if self.backups.is_some() {
+            return Err(Error::Config("`start_member` does not support scheduled backups".into()));
+        }
+
+        let priority = self.priority;
+        let new = |_| ready(Ok(AnyMachine::new(new())));
+        let tune = |raft: RaftBuilder| tune(raft.leader_preference(priority).retype()).retype();
+
+        let start = self.begin(M::VERSION, RegistryType::of::<M>(), false).await?;
+        start.run(new, tune).await.map(Member::new)
+    }
+
+    /// Like [`Builder::start_member`], with an identity that the operator has assigned. The addresses and credentials
+    /// of this builder are not used.
+    #[doc(hidden)]
+    pub async fn start_manual_member<M: Registry>(
+        self,
+        manual: cluster::Manual,
+        machine: M,
+        tune: impl FnOnce(runtime::Builder<M>) -> runtime::Builder<M> + Send,
+    ) -> Result<Member<M>> {
+        let settings = self.settings(M::VERSION).map_err(Error::Config)?;
+        let machine = AnyMachine::new(machine);
+        let tune =
+            Box::new(|raft: RaftBuilder| tune(raft.leader_preference(self.priority).retype()).retype());
+
+        let start =
+            cluster::manual::start(manual, self.dir, settings, machine, RegistryType::of::<M>(), tune);
+        start.await.map(Member::new)
+    }
+
+    async fn start_on_disk<E: Engine>(
+        self,
+        open: impl Fn(&Arc<dyn StateDir>) -> Result<E, StateError> + Send + Sync + 'static,
+    ) -> Result<Node<OnDisk<E>>> {
+        let open = Arc::new(open);
+        self.start_node(Ok(None), move |context, sinks| DiskMachine::open(context, open.clone(), sinks)).await
+    }
+
+    /// Starts a node, and reports the outcome to its health handle. `new` returns an empty state machine.
+    async fn start_node<S: Replicate, F: Future<Output = Result<S::Machine>>>(
+        mut self,
+        initial_hash: Result<Option<u64>>,
+        new: impl FnMut(MachineContext, Sinks<S>) -> F,
+    ) -> Result<Node<S>> {
+        const {
+            let version = S::Adapter::VERSION;
+            assert!(version >= 1 && version <= MAX_APP_VERSION, "`VERSION` must be from 1 to 16,777,216");
+        }
+
+        self.health = self.health.for_start();
+        let health = self.health();
+        let start = async {
+            let observer = self.hooks.observer()?;
+            let plan = Plan::new(self, S::Adapter::KIND, S::Adapter::VERSION, initial_hash?).await?;
+
+            // The attempts take turns, but the compiler cannot know that.
+            let new = Mutex::new(new);
+            cluster::restarting(|| {
+                let events = Publisher::new(plan.event_buffer());
+                let sinks = Sinks { events, monitor: Arc::default(), observer: observer.clone() };
+                attempt(&plan, sinks, |context, sinks| {
+                    new.lock().unwrap_or_else(PoisonError::into_inner)(context, sinks)
+                })
+            })
+            .await
+        };
+        health.track(start).await
+    }
+}
+
+/// Starts a member, and waits until it may serve.
+async fn attempt<S: Replicate, F: Future<Output = Result<S::Machine>>>(
+    plan: &Plan,
+    sinks: Sinks<S>,
+    new: impl Fn(MachineContext, Sinks<S>) -> F,
+) -> Result<Node<S>> {
+    let monitor = &sinks.monitor;
+    let new_replica = |context: MachineContext| {
+        let recorded_hash = context.recorded_hash;
+        let machine = new(context, sinks.clone());
+        async move {
+            let replica = Replica::new::<S>(machine.await?, monitor.clone())?;
+            Ok(AnyMachine::new(replica.expecting(recorded_hash, plan.options.policy.stops)))
+        }
+    };
+
+    let start = plan.begin(RegistryType::of::<Replica<S::Machine>>()).await?;
+    let member = start.run(new_replica, |raft| plan.tune(raft, monitor)).await;
+    let member = member.map_err(|error| root_cause(error, monitor))?;
+
+    let node =
+        AnyNode::start(member, Replica::<S::Machine>::downcast, monitor.clone(), &plan.options).await?;
+    Ok(Node::new(node, sinks.events.downgrade()))
+}
+
+/// Prefers the replica's own reason for failing to what the runtime has made of it.
+fn root_cause(error: Error, monitor: &Monitor) -> Error {
+    match monitor.fault() {
+        Some(fault) if !matches!(error, Error::Backup(_)) => fault.clone().into(),
+        _ => error,
+    }
+}

@@ -1,0 +1,57 @@
+//! Reaches a [`Registry`](members::Registry) without naming its type, so that the controllers are compiled once.
+
+use bytes::Bytes;
+use quorate_runtime_tokio::{AnyMachine, AnyReply};
+
+use crate::members::{self, MemberList, MembershipError, Receipt, Update};
+
+/// The methods of a [`Registry`](members::Registry) that read its state, object-safe.
+pub(crate) trait AnyRegistry {
+    fn supported_version(&self) -> u32;
+    fn check_joiner(&self, version: u32) -> Result<(), String>;
+    fn has_accepted_writes(&self, cluster: u64) -> bool;
+    fn can_replace_learner(&self) -> bool;
+    fn member_list(&self) -> &MemberList;
+}
+
+impl<M: members::Registry> AnyRegistry for M {
+    fn supported_version(&self) -> u32 {
+        members::Registry::supported_version(self)
+    }
+
+    fn check_joiner(&self, version: u32) -> Result<(), String> {
+        members::Registry::check_joiner(self, version)
+    }
+
+    fn has_accepted_writes(&self, cluster: u64) -> bool {
+        members::Registry::has_accepted_writes(self, cluster)
+    }
+
+    fn can_replace_learner(&self) -> bool {
+        members::Registry::can_replace_learner(self)
+    }
+
+    fn member_list(&self) -> &MemberList {
+        members::Registry::member_list(self)
+    }
+}
+
+/// The items of a [`Registry`](members::Registry) that belong to its type.
+#[derive(Clone, Copy)]
+pub(crate) struct RegistryType {
+    pub(super) version: u32,
+    pub(super) command: fn(&Update) -> Bytes,
+    pub(super) result: fn(AnyReply) -> Result<Receipt, MembershipError>,
+    pub(super) downcast: fn(&AnyMachine) -> &dyn AnyRegistry,
+}
+
+impl RegistryType {
+    pub(crate) fn of<M: members::Registry>() -> Self {
+        Self {
+            version: M::VERSION,
+            command: M::command,
+            result: |reply| M::result(reply.downcast()),
+            downcast: |machine| machine.downcast_ref::<M>(),
+        }
+    }
+}

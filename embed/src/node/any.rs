@@ -1,0 +1,203 @@
+//! [`AnyNode`]: a running node, without the application's types.
+
+use std::{path::PathBuf, sync::Arc};
+
+use bytes::Bytes;
+use quorate_core::Term;
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, timeout_at},
+};
+
+use super::{
+    backup::{Progress, Schedule},
+    envelope_writer::EnvelopeWriter,
+    shared::{NodeShared, Policy},
+    submit::{Limits, Submitter},
+};
+use crate::{
+    cluster::AnyMember,
+    env::{Boxed, Health, backup_file},
+    error::{Error, Result, Stopped},
+    replica::DowncastReplica,
+    state::{Kind, Monitor},
+};
+
+/// The settings that a node needs once its member runs.
+pub(crate) struct Options {
+    pub(crate) kind: Kind,
+    pub(crate) policy: Policy,
+    pub(crate) limits: Limits,
+    /// The hash of the state with which this node was started.
+    pub(crate) initial_hash: Option<u64>,
+    pub(crate) backups: Option<Schedule>,
+    pub(crate) health: Health,
+}
+
+/// Implements the calls of a [`Node`](super::Node). Dropping it stops the node.
+pub(crate) struct AnyNode {
+    pub(super) member: AnyMember,
+    pub(super) shared: Arc<NodeShared>,
+    tasks: JoinSet<()>,
+}
+
+impl AnyNode {
+    /// Waits until `member` may serve, and shuts it down if it stops first.
+    pub(crate) fn start(
+        member: AnyMember,
+        replica: DowncastReplica,
+        monitor: Arc<Monitor>,
+        options: &Options,
+    ) -> Boxed<'_, Result<Self, Stopped>> {
+        let raft = member.raft().clone();
+        let envelopes = EnvelopeWriter::new(member.survey(), monitor.clone(), options.kind.uses_context());
+        let (report, backups) = watch::channel(Progress::default());
+        let shared = Arc::new(NodeShared {
+            submitter: Submitter::new(raft.clone(), options.kind.is_typed(), options.limits, envelopes),
+            raft,
+            replica,
+            monitor,
+            file: member.node_file(),
+            survey: member.survey(),
+            policy: options.policy,
+            stopped: member.stop_reason(),
+            backups,
+            is_hash_arbitrary: false.into(),
+        });
+        options.health.attach(Arc::<NodeShared>::downgrade(&shared));
+
+        let mut node = Self { member, shared, tasks: JoinSet::new() };
+        Box::pin(async move {
+            if let Err(stopped) = node.until_ready(options).await {
+                node.member.shutdown().await;
+                return Err(node.shared.monitor.fault().cloned().unwrap_or(stopped));
+            }
+
+            node.tasks.spawn(node.shared.clone().watch());
+            if let Some(schedule) = options.backups.clone() {
+                node.spawn_backups(schedule, report);
+            }
+            Ok(node)
+        })
+    }
+
+    async fn until_ready(&self, options: &Options) -> Result<(), Stopped> {
+        options.health.waiting("it has yet to catch up with a quorum of its cluster");
+        self.member.until_ready().await?;
+
+        options.health.waiting("it has yet to agree with a quorum on its version and state");
+        tokio::select! {
+            biased;
+            stopped = self.member.stopped() => Err(stopped),
+            () = self.shared.prepare(&self.member.client, options.initial_hash) => Ok(()),
+        }
+    }
+
+    fn spawn_backups(&mut self, schedule: Schedule, report: watch::Sender<Progress>) {
+        let raft = self.shared.raft.clone();
+        let cluster = self.member.client.cluster;
+        self.tasks.spawn(async move {
+            tokio::select! {
+                biased;
+                _ = raft.stopped() => {}
+                () = schedule.run(&raft, cluster, report) => {}
+            }
+        });
+    }
+
+    /// Applies an encoded command, and returns its reply. With a `fence`, only an entry of that term applies it.
+    ///
+    /// This is not boxed, because that would allocate for every command.
+    pub(super) async fn propose(
+        &self,
+        command: Bytes,
+        required_version: u32,
+        fence: Option<Term>,
+        deadline: Instant,
+    ) -> Result<Bytes> {
+        let NodeShared { submitter, monitor, .. } = &*self.shared;
+        submitter.check_size(&command)?;
+
+        let result = if required_version <= monitor.version() && fence.is_none() {
+            submitter.submit(command, deadline).await
+        } else {
+            self.submit_checked(command, required_version, fence, deadline).await
+        };
+        match result {
+            Ok(reply) => Ok(reply),
+            Err(error) => Err(self.explain(error).await),
+        }
+    }
+
+    /// Submits a command that is fenced, or needs a version that this node has not reached.
+    fn submit_checked(
+        &self,
+        command: Bytes,
+        required: u32,
+        fence: Option<Term>,
+        deadline: Instant,
+    ) -> Boxed<'_, Result<Bytes>> {
+        Box::pin(async move {
+            let NodeShared { raft, submitter, monitor, .. } = &*self.shared;
+            if monitor.version() < required {
+                // This node may not have applied the switch yet.
+                let Ok(read) = timeout_at(deadline, raft.read(|_| ())).await else {
+                    return Err(Error::Unavailable("the cluster's version could not be read in time".into()));
+                };
+                read?;
+            }
+
+            let current = monitor.version();
+            if current < required {
+                return Err(Error::NeedsVersion { required, current });
+            }
+
+            match fence {
+                // In the queue, it would wait behind calls with later deadlines.
+                None => submitter.submit_alone(command, deadline).await,
+                Some(term) if self.shared.term_as_leader() != Some(term) => Err(Error::Deposed),
+                Some(term) => submitter.submit_fenced(command, term, deadline).await,
+            }
+        })
+    }
+
+    pub(super) fn reset_clock(&self) -> Boxed<'_, Result<()>> {
+        Box::pin(async {
+            match self.shared.reset_clock().await {
+                Ok(()) => Ok(()),
+                Err(error) => Err(self.explain(error).await),
+            }
+        })
+    }
+
+    pub(super) fn backup(&self, file: PathBuf) -> Boxed<'_, Result<()>> {
+        Box::pin(async {
+            match backup_file::save(&self.shared.raft, self.member.client.cluster, file).await {
+                Ok(()) => Ok(()),
+                Err(error) => Err(self.explain(error).await),
+            }
+        })
+    }
+
+    pub(super) async fn stopped(&self) -> Stopped {
+        let stopped = self.member.stopped().await;
+        self.shared.monitor.fault().cloned().unwrap_or(stopped)
+    }
+
+    pub(super) fn shutdown(&self) -> Boxed<'_, ()> {
+        Box::pin(async {
+            self.shared.tick_before_shutdown().await;
+            self.shared.record_hash().await;
+            self.member.shutdown().await;
+        })
+    }
+
+    /// Replaces the runtime's reason for stopping with the cluster's, which may be a removal.
+    pub(super) async fn explain(&self, error: Error) -> Error {
+        match error {
+            Error::Stopped(_) => self.stopped().await.into(),
+            error => error,
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! [`EntrySender`]: gets one entry into the log, exactly once.
+//!
+//! Until an attempt may have had an effect, a batch is rebuilt before each attempt from the calls that still wait.
+//! After that its contents are fixed, because the session recognizes a retry by its number alone.
+
+use std::{pin::pin, time::Duration};
+
+use bytes::Bytes;
+use quorate_core::{Entry, StateMachine, sessions::Sessions};
+use quorate_runtime_tokio::{
+    self as runtime, AnyMachine, AnyReply, ProposeError,
+    sessions::{self, Failure, Propose, SessionError},
+};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout_at},
+};
+
+use super::envelope_writer::{ConfirmedTime, EnvelopeWriter};
+use crate::{
+    error::{Error, Result, Stopped},
+    replica::ReplicaReply,
+};
+
+/// The pause between two attempts on the same leader grows from the first value to the second.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
+
+/// An encoded command, and the caller that waits for its reply.
+pub(super) struct Call {
+    pub(super) command: Bytes,
+    pub(super) deadline: Instant,
+    /// `None` once the call has been answered.
+    pub(super) caller: Option<oneshot::Sender<Result<Bytes>>>,
+}
+
+impl Call {
+    pub(super) fn answer(&mut self, result: Result<Bytes>) {
+        if let Some(caller) = self.caller.take() {
+            let _cancelled = caller.send(result);
+        }
+    }
+}
+
+pub(super) struct EntrySender {
+    raft: runtime::Node<AnyMachine>,
+    session: sessions::Client<Opaque, Proposer>,
+    /// How long a call may take, for messages.
+    timeout: Duration,
+    pub(super) envelopes: EnvelopeWriter,
+}
+
+impl EntrySender {
+    pub(super) fn new(raft: runtime::Node<AnyMachine>, timeout: Duration, envelopes: EnvelopeWriter) -> Self {
+        // These sessions never expire by time, so they need no clock. Each call has its own deadline.
+        let session = sessions::Client::new(Proposer(raft.clone())).clock(|| 0).timeout(Duration::MAX);
+        Self { raft, session, timeout, envelopes }
+    }
+
+    /// Proposes the command that `join` makes of `calls`, and answers each call whose deadline passes first.
+    /// Returns the outcome for those that remain in `calls`, or `None` if all have been answered.
+    pub(super) async fn deliver(
+        &self,
+        calls: &mut Vec<Call>,
+        join: impl Fn(&[Call], ConfirmedTime) -> Bytes,
+    ) -> Option<Result<Bytes>> {
+        let timeout = self.timeout;
+        let (mut pause, mut last) = (PAUSES.0, None::<String>);
+        loop {
+            let leader_changed = self.raft.leader_changed();
+            let has_leader = self.raft.leadership().borrow().leader.is_some();
+            expire(calls, || {
+                let why = if has_leader {
+                    last.as_deref().unwrap_or("the node is busy")
+                } else {
+                    "there is no leader"
+                };
+                Error::Unavailable(format!("the command was not applied within {timeout:?}: {why}"))
+            });
+            calls.retain(|call| call.caller.as_ref().is_some_and(|caller| !caller.is_closed()));
+            let mut wake = next_deadline(calls)?;
+            if has_leader {
+                let error = if self.session.session().is_none() {
+                    match timeout_at(wake, Box::pin(self.session.register())).await {
+                        Ok(Err(error)) => error,
+                        Ok(Ok(_)) | Err(_) => continue,
+                    }
+                } else if let Some(time) = self.envelopes.time() {
+                    match self.attempt(join(calls, time), calls).await? {
+                        Ok(reply) => return Some(Ok(reply)),
+                        Err(error) => error,
+                    }
+                } else {
+                    tokio::select! {
+                        biased;
+                        stopped = self.raft.stopped() => return Some(Err(Stopped::Runtime(stopped).into())),
+                        confirmed = timeout_at(wake, Box::pin(self.envelopes.until_confirmed())) => {
+                            last = confirmed.is_err().then(|| self.envelopes.clock.problem());
+                        }
+                    }
+                    continue;
+                };
+                let SessionError::NotApplied { last: why, .. } = error else {
+                    return Some(Err(error.into()));
+                };
+                last = Some(why);
+                wake = wake.min(Instant::now() + pause);
+                pause = (pause * 2).min(PAUSES.1);
+            }
+            tokio::select! {
+                biased;
+                stopped = self.raft.stopped() => return Some(Err(Stopped::Runtime(stopped).into())),
+                _ = timeout_at(wake, leader_changed) => {}
+            }
+        }
+    }
+
+    /// Sends `command` until its outcome is known. Returns `None` if the deadlines of all calls pass first.
+    async fn attempt(
+        &self,
+        command: Bytes,
+        calls: &mut [Call],
+    ) -> Option<Result<Bytes, SessionError<ProposeError>>> {
+        let mut outcome = pin!(self.session.try_propose(command));
+        loop {
+            if let Ok(outcome) = timeout_at(next_deadline(calls)?, &mut outcome).await {
+                return Some(outcome);
+            }
+            expire(calls, || {
+                Error::Unknown(format!(
+                    "it is unknown whether the command was or will be applied: it was sent, and no reply came \
+                     within {:?}",
+                    self.timeout
+                ))
+            });
+        }
+    }
+}
+
+/// Answers the calls whose deadline has passed.
+fn expire(calls: &mut [Call], error: impl Fn() -> Error) {
+    let now = Instant::now();
+    for call in calls.iter_mut().filter(|call| call.caller.is_some() && call.deadline <= now) {
+        call.answer(Err(error()));
+    }
+}
+
+fn next_deadline(calls: &[Call]) -> Option<Instant> {
+    calls.iter().filter(|call| call.caller.is_some()).map(|call| call.deadline).min()
+}
+
+/// Tells the session client that commands and replies are already encoded. It is never run.
+enum Opaque {}
+
+impl StateMachine for Opaque {
+    type Command = Bytes;
+    type Reply = Bytes;
+
+    fn apply(&mut self, _: &Entry) -> Bytes {
+        match *self {}
+    }
+}
+
+/// Submits session commands to a [`Replica`](crate::Replica).
+struct Proposer(runtime::Node<AnyMachine>);
+
+impl Propose for Proposer {
+    type Error = ProposeError;
+
+    async fn propose(&self, command: sessions::Command) -> Result<sessions::Reply, ProposeError> {
+        session_reply(self.0.propose(command).await?)
+    }
+
+    async fn try_propose(&self, command: sessions::Command) -> Result<sessions::Reply, ProposeError> {
+        session_reply(self.0.try_propose(command).await?)
+    }
+
+    fn failure(error: &ProposeError) -> Failure {
+        <runtime::Node<Sessions<Opaque>> as Propose>::failure(error)
+    }
+}
+
+fn session_reply(reply: AnyReply) -> Result<sessions::Reply, ProposeError> {
+    match reply.downcast() {
+        ReplicaReply::Session(reply) => Ok(reply),
+        reply @ ReplicaReply::Members(_) => Err(ProposeError::Reply { why: format!("unexpected {reply:?}") }),
+    }
+}

@@ -1,0 +1,89 @@
+//! Lists and changes the members of a node's cluster.
+
+use std::time::Duration;
+
+use quorate_core::NodeId;
+use tokio::time::timeout;
+
+use super::AnyNode;
+use crate::{
+    cluster::address::Address,
+    env::Boxed,
+    error::{Error, Result, Stopped},
+    members::{Kind, control::UpdateError},
+    replica::Release,
+};
+
+/// How long a membership call waits before it reports an unknown outcome.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// One entry of [`Node::members`](crate::Node::members).
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct MemberInfo {
+    /// The id that the cluster assigned. A node that replaces itself gets a new one.
+    pub id: NodeId,
+    /// See [`Builder::name`](crate::Builder::name). Empty until the member has started.
+    pub name: String,
+    /// Where peers reach the member, as `host:port`.
+    pub address: Option<String>,
+    /// `false` for a learner.
+    pub is_voter: bool,
+    /// The [`VERSION`](crate::App::VERSION) that the member last started with, or `None` until it has started.
+    pub version: Option<u32>,
+}
+
+impl AnyNode {
+    pub(super) async fn members(&self) -> Result<Vec<MemberInfo>> {
+        let client = &self.member.client;
+        let read = async {
+            let records = client.read(|registry| registry.member_list().members.clone()).await?;
+            let status = client.node.status().await.map_err(Stopped::Runtime)?;
+            Ok((records, status.raft.membership))
+        };
+        let (records, raft) = match read.await {
+            Ok(read) => read,
+            Err(error) => return Err(self.explain(error).await),
+        };
+
+        let members = records.iter().map(|record| MemberInfo {
+            id: NodeId(record.id),
+            address: Address::all_of(record).next().map(|address| address.host_port().to_owned()),
+            is_voter: raft.is_voter(NodeId(record.id)),
+            name: record.name.clone(),
+            version: (record.version > 0).then(|| Release::unpack(record.version).app),
+        });
+        Ok(members.collect())
+    }
+
+    pub(super) async fn remove_member(&self, id: NodeId) -> Result<()> {
+        let has_removed_itself =
+            || id == self.shared.raft.id() && self.shared.stop_reason() == Some(Stopped::Removed(id));
+        match self.change(Kind::Remove, id.0, Vec::new()).await {
+            // A node may stop before it applies its own removal.
+            Err(_) if has_removed_itself() => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    pub(super) async fn add_learner(&self, address: &str) -> Result<NodeId> {
+        let address = Address::parse(address).map_err(Error::Config)?;
+        self.change(Kind::AddLearner, 0, vec![address.url().to_owned()]).await
+    }
+
+    pub(super) async fn promote(&self, id: NodeId) -> Result<()> {
+        self.change(Kind::Promote, id.0, Vec::new()).await.map(drop)
+    }
+
+    fn change(&self, kind: Kind, id: u64, urls: Vec<String>) -> Boxed<'_, Result<NodeId>> {
+        Box::pin(async move {
+            let request = self.member.client.request(kind, id, urls);
+            match timeout(CHANGE_TIMEOUT, request).await.unwrap_or(Err(UpdateError::Unknown)) {
+                Ok(id) => Ok(id),
+                Err(UpdateError::Rejected(why)) => Err(why.into()),
+                Err(UpdateError::Propose(error)) => Err(self.explain(error.into()).await),
+                Err(unknown @ UpdateError::Unknown) => Err(Error::Unknown(unknown.to_string())),
+            }
+        })
+    }
+}

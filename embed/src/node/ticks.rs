@@ -1,0 +1,59 @@
+//! On the leader, appends a tick when no command advances the clock in time.
+
+use std::future::pending;
+
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::debug;
+
+use super::shared::NodeShared;
+use crate::format::Formats;
+
+impl NodeShared {
+    /// Appends ticks while this node leads. Never returns.
+    pub(super) async fn drive_timers(&self) {
+        loop {
+            let leader_changed = self.raft.leader_changed();
+            let is_leader = self.term_as_leader().is_some();
+            let next_tick = self.next_tick();
+            let until_due = async {
+                match next_tick {
+                    Some(next) if next <= Instant::now() => {}
+                    Some(next) => sleep_until(next).await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = leader_changed => {}
+                () = self.monitor.stopwatch.earlier.notified(), if is_leader => {}
+                () = until_due => {
+                    // A command may have advanced the clock meanwhile.
+                    if self.next_tick() == next_tick && !self.tick().await {
+                        sleep(self.policy.tick / 10).await;
+                    }
+                }
+            }
+        }
+    }
+
+    /// On a leader with pending timers, records the time since the last stamp, which a restart could lose.
+    pub(super) async fn tick_before_shutdown(&self) {
+        if self.next_tick().is_some() {
+            self.tick().await;
+        }
+    }
+
+    /// Returns when this node must append a tick, if at all.
+    fn next_tick(&self) -> Option<Instant> {
+        self.monitor.stopwatch.next_tick().filter(|_| self.term_as_leader().is_some())
+    }
+
+    /// Returns whether the tick was applied.
+    async fn tick(&self) -> bool {
+        if self.monitor.formats() == Formats::First {
+            return false;
+        }
+        let result = self.submitter.submit_tick(Instant::now() + self.policy.tick).await;
+        result.inspect_err(|error| debug!(node = %self.raft.id(), %error, "a tick failed")).is_ok()
+    }
+}

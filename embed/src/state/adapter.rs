@@ -1,0 +1,147 @@
+//! [`Adapter`]: the one way in which this crate reaches an application's state.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use quorate_core::LogId;
+use quorate_runtime_tokio::BoxFuture;
+
+use super::{Context, Replicate};
+use crate::{
+    error::Result,
+    format::{CodecError, Formats, envelope::Envelope},
+};
+
+/// What differs between a state [in memory](super::memory), a state [on disk](super::disk) and a
+/// [hand-written](super::plain) state machine. No other crate can name this trait.
+///
+/// Its items are not those of [`Replicate`], because there they could be ambiguous with an application's own.
+pub trait Adapter<S: Replicate> {
+    const KIND: Kind;
+
+    /// The version of the application's release.
+    const VERSION: u32;
+
+    // On the node that a caller uses.
+
+    fn required_version(command: &S::Command) -> u32;
+
+    fn encode(command: S::Command, formats: Formats) -> Result<Bytes>;
+
+    fn decode(reply: Bytes) -> Result<S::Reply>;
+
+    /// Runs `read` on the current state, at once or on another thread.
+    fn begin_read<R: Send + 'static>(
+        machine: &S::Machine,
+        read: impl FnOnce(&S::State) -> R + Send + 'static,
+    ) -> Reading<R>;
+
+    // For each step of a log entry.
+
+    /// What the steps change.
+    type Target;
+
+    fn apply(
+        target: &mut Self::Target,
+        command: S::Command,
+        cx: &mut Context<S>,
+    ) -> Result<S::Reply, Failure>;
+
+    fn migrate(target: &mut Self::Target, version: u32, cx: &mut Context<S>) -> Result<(), Failure>;
+
+    /// Passes the state and its hash to `look`.
+    fn inspect(target: &Self::Target, look: impl FnOnce(&S::State, Option<u64>)) -> Result<(), String>;
+
+    // For the replica's own entries. The defaults suit a state machine that has no versions and no clock.
+
+    /// Migrates to each of `versions`, in the log entry `entry`.
+    fn switch_version(
+        _machine: &mut S::Machine,
+        _entry: LogId,
+        _envelope: Option<Envelope>,
+        _versions: RangeInclusive<u32>,
+    ) {
+    }
+
+    fn reset_clock(_machine: &mut S::Machine, _entry: LogId, _envelope: Envelope) {}
+
+    /// Tells the machine the formats that it may write, and the state's version.
+    fn configure(_machine: &mut S::Machine, _formats: Formats, _version: u32) {}
+
+    /// Returns bytes from which a restore recreates the initial state, or none if every replica starts with the same.
+    fn export(_machine: &S::Machine) -> Result<Bytes, CodecError> {
+        Ok(Bytes::new())
+    }
+
+    /// Returns whether equal states can have different hashes.
+    fn has_arbitrary_hash(_machine: &S::Machine) -> bool {
+        false
+    }
+}
+
+/// What the steps of `S` change.
+pub(super) type Target<S> = <<S as Replicate>::Adapter as Adapter<S>>::Target;
+
+/// The kinds of replicated state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kind {
+    /// A hand-written state machine.
+    Plain,
+    Memory {
+        uses_context: bool,
+    },
+    Disk {
+        uses_context: bool,
+    },
+}
+
+impl Kind {
+    /// Returns whether this crate encodes the commands, so that it can batch them and put them in envelopes. Those of
+    /// a hand-written state machine may start with any byte, and may rely on having a log index each.
+    pub(crate) const fn is_typed(self) -> bool {
+        match self {
+            Self::Plain => false,
+            Self::Memory { .. } | Self::Disk { .. } => true,
+        }
+    }
+
+    /// Returns whether every command carries the time and a seed.
+    pub(crate) const fn uses_context(self) -> bool {
+        match self {
+            Self::Plain => false,
+            Self::Memory { uses_context } | Self::Disk { uses_context } => uses_context,
+        }
+    }
+
+    pub(crate) const fn is_on_disk(self) -> bool {
+        match self {
+            Self::Plain | Self::Memory { .. } => false,
+            Self::Disk { .. } => true,
+        }
+    }
+}
+
+/// Why a step has no result.
+#[derive(Debug)]
+pub enum Failure {
+    /// It has changed nothing, and does the same on every replica.
+    Refused(String),
+    /// This replica must stop.
+    Fatal(String),
+}
+
+/// A read that has begun.
+#[expect(missing_debug_implementations, reason = "it is not exported")]
+pub enum Reading<R> {
+    Done(R),
+    Running(BoxFuture<Result<R>>),
+}
+
+impl<R> Reading<R> {
+    pub(crate) async fn finish(self) -> Result<R> {
+        match self {
+            Self::Done(value) => Ok(value),
+            Self::Running(result) => result.await,
+        }
+    }
+}
