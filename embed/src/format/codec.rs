@@ -9,13 +9,14 @@
 use std::{
     borrow::Cow,
     fmt::Display,
-    io::{ErrorKind, Read, Write},
+    io::{BufReader, ErrorKind, Read, Write},
     mem::discriminant,
 };
 
 use bytes::Bytes;
 use rmp_serde::decode::Error as DecodeError;
 use serde::{Deserialize as _, Serialize, de::DeserializeOwned};
+use serde_path_to_error::{Deserializer as Tracked, Track};
 
 use super::{
     fingerprint::{Fingerprint, difference},
@@ -69,8 +70,14 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     match bytes.split_first() {
         Some((&FAILURE, why)) => Err(CodecError::Encode(printable(String::from_utf8_lossy(why)))),
         Some((&MESSAGE_PACK, body)) => decode_message_pack(body),
-        _ => read(bytes),
+        _ => decode_tagged(bytes),
     }
+}
+
+fn decode_tagged<T: DeserializeOwned>(mut input: &[u8]) -> Result<T, CodecError> {
+    read_version(&mut input)?;
+    let value = T::deserialize(&mut tagged::Reader::new(&mut input)).map_err(invalid)?;
+    expect_end(&mut input).map(|()| value)
 }
 
 /// Decodes from a slice, which unlike a reader needs no buffer for each string.
@@ -106,7 +113,10 @@ pub(crate) fn encode_command<T: Serialize + DeserializeOwned>(
 ) -> Result<Bytes, CodecError> {
     let mut bytes = Vec::with_capacity(COMMAND_CAPACITY);
     // The first release decodes from a reader.
-    let decode = |bytes: &[u8]| if formats == Formats::First { read(bytes) } else { decode(bytes) };
+    let decode = |bytes: &[u8]| match formats {
+        Formats::First => read_tracked(bytes, &mut Track::new()),
+        Formats::All => decode(bytes),
+    };
     round_trip(command, formats, &mut bytes, decode)?;
     Ok(bytes.into())
 }
@@ -200,18 +210,11 @@ fn is_same_variant<T>(a: &T, b: &T) -> bool {
 /// Adds the path of the field at fault to the error from decoding `bytes`. Tracking it every time would be slow.
 #[cold]
 fn locate<T: DeserializeOwned>(bytes: &[u8], error: CodecError) -> CodecError {
-    let (CodecError::Decode(why), Some((&version, mut body))) = (&error, bytes.split_first()) else {
-        return error;
-    };
-    let path = if version == TAGGED {
-        let tracked = serde_path_to_error::deserialize::<_, T>(&mut tagged::Reader::new(&mut body));
-        tracked.err().map(|error| error.path().to_string())
-    } else {
-        let mut deserializer = rmp_serde::Deserializer::new(body).with_human_readable();
-        let tracked = serde_path_to_error::deserialize::<_, T>(&mut deserializer);
-        tracked.err().map(|error| error.path().to_string())
-    };
-    let subject = subject(path.as_deref().unwrap_or_default().trim_start_matches('.'));
+    let CodecError::Decode(why) = &error else { return error };
+    let mut track = Track::new();
+    let _failed_before = read_tracked::<T>(bytes, &mut track);
+
+    let subject = subject(track.path().to_string().trim_start_matches('.'));
     CodecError::Decode(printable(format!(
         "{subject} cannot be decoded again: {why}; check its serde attributes: a skipped field needs `default`"
     )))
@@ -247,23 +250,46 @@ fn write_as<T: Serialize>(version: u8, value: &T, mut out: impl Write) -> Result
     value.serialize(&mut serializer).map_err(unencodable)
 }
 
-pub(crate) fn read<T: DeserializeOwned>(mut input: impl Read) -> Result<T, CodecError> {
-    let value = match next_byte(&mut input)? {
-        Some(MESSAGE_PACK) => {
-            let mut deserializer = rmp_serde::Deserializer::new(&mut input).with_human_readable();
-            T::deserialize(&mut deserializer).map_err(invalid_message_pack)?
-        }
-        Some(TAGGED) => T::deserialize(&mut tagged::Reader::new(&mut input)).map_err(invalid)?,
-        Some(version) => return Err(CodecError::UnknownVersion(version)),
-        None => return Err(invalid("it is empty")),
+/// Decodes a value that may be too large to hold in memory twice.
+///
+/// Each type of input would compile the deserializers for `T` again, so there is only one.
+pub(crate) fn read<T: DeserializeOwned>(input: &mut BufReader<&mut dyn Read>) -> Result<T, CodecError> {
+    let value = if read_version(input)? == TAGGED {
+        T::deserialize(&mut tagged::Reader::new(input)).map_err(invalid)?
+    } else {
+        let mut deserializer = rmp_serde::Deserializer::new(&mut *input).with_human_readable();
+        T::deserialize(&mut deserializer).map_err(invalid_message_pack)?
     };
-    match next_byte(&mut input)? {
-        None => Ok(value),
+    expect_end(input).map(|()| value)
+}
+
+/// Like [`read`], but slower. After an error, `track` has the path of the field at fault.
+fn read_tracked<T: DeserializeOwned>(mut input: &[u8], track: &mut Track) -> Result<T, CodecError> {
+    let value = if read_version(&mut input)? == TAGGED {
+        T::deserialize(Tracked::new(&mut tagged::Reader::new(&mut input), track)).map_err(invalid)?
+    } else {
+        let mut deserializer = rmp_serde::Deserializer::new(&mut input).with_human_readable();
+        T::deserialize(Tracked::new(&mut deserializer, track)).map_err(invalid_message_pack)?
+    };
+    expect_end(&mut input).map(|()| value)
+}
+
+fn read_version(input: &mut dyn Read) -> Result<u8, CodecError> {
+    match next_byte(input)? {
+        Some(version @ (MESSAGE_PACK | TAGGED)) => Ok(version),
+        Some(version) => Err(CodecError::UnknownVersion(version)),
+        None => Err(invalid("it is empty")),
+    }
+}
+
+fn expect_end(input: &mut dyn Read) -> Result<(), CodecError> {
+    match next_byte(input)? {
+        None => Ok(()),
         Some(_) => Err(invalid(EXTRA_BYTES)),
     }
 }
 
-fn next_byte(input: &mut impl Read) -> Result<Option<u8>, CodecError> {
+fn next_byte(input: &mut dyn Read) -> Result<Option<u8>, CodecError> {
     let mut byte = [0];
     let read = input.read(&mut byte).map_err(invalid)?;
     Ok((read == 1).then_some(byte[0]))

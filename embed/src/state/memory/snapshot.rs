@@ -70,8 +70,8 @@ impl<A: Service> Frozen for FrozenApp<A> {
 /// Encodes `app`, and checks that the bytes decode as an equal state. Returns them and the state's hash.
 pub(super) fn read_back<A: Service>(app: &A, formats: Formats) -> Result<(Bytes, Option<u64>), CodecError> {
     let mut bytes = Vec::new();
-    let Decoded { copy, is_reordered } =
-        codec::round_trip(app, formats, &mut bytes, |bytes| codec::read(bytes))?;
+    let read = |mut bytes: &[u8]| codec::read(&mut BufReader::new(&mut bytes as &mut dyn Read));
+    let Decoded { copy, is_reordered } = codec::round_trip(app, formats, &mut bytes, read)?;
     let bytes = Bytes::from(bytes);
     if is_reordered && !varies(&bytes, |copy: &A| Fingerprint::of(copy).ok()) {
         return Err(codec::altered(app, &copy));
@@ -116,10 +116,10 @@ pub(super) fn restore<A: Service>(
     options: SnapshotOptions,
 ) -> Result<(A, Timeline), StateError> {
     let mut stream = Stream::new(source);
-    let mut input = BufReader::with_capacity(BUFFER_BYTES, &mut stream);
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, &mut stream as &mut dyn Read);
     let timeline = Timeline::read(&mut input);
     let stored = read_hash(&mut input);
-    let app = codec::read::<A>(input);
+    let app = codec::read::<A>(&mut input);
     stream.finish()?;
     let timeline = timeline.map_err(|error| format!("cannot decode the snapshot's timers: {error}"))?;
     let app = app.map_err(|error| {
