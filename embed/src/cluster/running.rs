@@ -76,7 +76,7 @@ impl AnyMember {
         member
     }
 
-    /// Starts the controllers and the supervisor. `manual` is the directory of a [manual](super::manual) member.
+    /// Starts the controllers and the supervisor. `manual` is the directory of a [manual] member.
     pub(super) fn supervised(
         presence: Arc<Presence>,
         client: Client,

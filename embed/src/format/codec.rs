@@ -1,6 +1,6 @@
 //! The format of commands, replies and snapshots: a version byte, then the value with field and variant names.
 //!
-//! Version 1 is MessagePack. Version 2 is the [tagged](super::tagged) format, used only for a value that version 1
+//! Version 1 is MessagePack. Version 2 is the [tagged] format, used only for a value that version 1
 //! would change.
 //!
 //! Types that have two representations, such as `IpAddr`, use the human-readable one. serde expects that one

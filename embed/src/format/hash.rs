@@ -1,4 +1,4 @@
-//! Hashes any serializable value, for comparing replicas. [`App::state_hash`](super::App::state_hash) lists
+//! Hashes any serializable value, for comparing replicas. [`App::state_hash`](crate::App::state_hash) lists
 //! the rules.
 //!
 //! Nodes of different releases compare these hashes, so the algorithm is a format and must not change. It

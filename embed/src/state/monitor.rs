@@ -1,4 +1,4 @@
-//! What a [`Replica`](super::Replica) and the tasks of its node tell each other.
+//! What a [`Replica`](crate::Replica) and the tasks of its node tell each other.
 
 use std::{
     sync::{

@@ -8,6 +8,7 @@
 //! - `scenario`: the scenarios and their pass criteria.
 //!
 //! `docs/faults.md` describes the method and the results.
+#![cfg(feature = "tool")]
 
 #[cfg(target_os = "linux")]
 pub mod cluster;

@@ -1,5 +1,5 @@
 //! Writes and reads the snapshot of a [`Service`]: its [`Timeline`], optionally [`STATE_HASH`] and its state hash as 8
-//! little-endian bytes, and its [encoding](super::codec).
+//! little-endian bytes, and its [encoding](codec).
 
 use std::io::{self, BufRead as _, BufReader, Read};
 
