@@ -16,6 +16,8 @@ use quorate_runtime_tokio::NodeConfig;
 use quorate_transport_quic::Credentials;
 
 use crate::{cluster::system, env::Health, node::backup::Schedule};
+#[cfg(doc)]
+use crate::{error::Error, node::Node, state::Service};
 
 #[cfg_attr(
     not(feature = "virtual-time"),
@@ -112,7 +114,7 @@ impl Builder {
     /// it can read and change the cluster's data.
     ///
     /// With several comma-separated secrets, the node uses the first and trusts all. To rotate without downtime,
-    /// give every node `old,new`, then `new,old`, then `new`, by restarts or with [`Node::set_secret`](crate::Node::set_secret).
+    /// give every node `old,new`, then `new,old`, then `new`, by restarts or with [`Node::set_secret`].
     pub fn secret(mut self, secrets: impl AsRef<str>) -> Self {
         self.credentials = Some(system::credentials(secrets.as_ref()));
         self
@@ -142,7 +144,7 @@ impl Builder {
         self
     }
 
-    /// Limits the number of [learners](crate::Node::add_learner) while this node leads. Default 1.
+    /// Limits the number of [learners](Node::add_learner) while this node leads. Default 1.
     pub const fn max_learners(mut self, count: usize) -> Self {
         self.max_learners = count;
         self
@@ -162,7 +164,7 @@ impl Builder {
         self
     }
 
-    /// Sets how long each call of [`Node::propose`](crate::Node::propose) may take. Default 30 s.
+    /// Sets how long each call of [`Node::propose`] may take. Default 30 s.
     pub const fn propose_timeout(mut self, timeout: Duration) -> Self {
         self.propose_timeout = timeout;
         self
@@ -186,7 +188,7 @@ impl Builder {
         self
     }
 
-    /// Sets whether each snapshot of a [`Service`](crate::service::Service) is decoded and compared with the state before it replaces the log.
+    /// Sets whether each snapshot of a [`Service`] is decoded and compared with the state before it replaces the log.
     /// That briefly takes memory for the encoded state and for another copy. With `false`, snapshots hold no hash, and
     /// a wrong serde attribute **can lose data**. Default `true`.
     pub const fn verify_snapshots(mut self, verify: bool) -> Self {
@@ -194,7 +196,7 @@ impl Builder {
         self
     }
 
-    /// Sets by how many events a [subscriber](crate::Node::subscribe) may fall behind before it gets a gap. All subscribers
+    /// Sets by how many events a [subscriber](Node::subscribe) may fall behind before it gets a gap. All subscribers
     /// share one buffer. The number is rounded up to a power of two, and can be up to 16,777,216. Default 8,192.
     pub const fn event_buffer(mut self, events: usize) -> Self {
         self.event_buffer = events;
@@ -208,7 +210,7 @@ impl Builder {
         self
     }
 
-    /// Writes a [backup](crate::Node::backup) to `dir` every `interval`, from 1 s to 366 days, and keeps this node's newest
+    /// Writes a [backup](Node::backup) to `dir` every `interval`, from 1 s to 366 days, and keeps this node's newest
     /// `keep`. The schedule continues across restarts. `dir` may be an SMB, NFS or FUSE mount, and is probed at every
     /// start. A node's first start fails if `dir` cannot be created; later ones only report that.
     ///
@@ -220,7 +222,7 @@ impl Builder {
         self
     }
 
-    /// Starts from the [backup](crate::Node::backup) in `file`, as a new cluster with a new id. First stop the old cluster's
+    /// Starts from the [backup](Node::backup) in `file`, as a new cluster with a new id. First stop the old cluster's
     /// nodes and empty their directories. Set this on one node, and the others join it; or on all, with the same file.
     ///
     /// | The node has | It does |
@@ -228,7 +230,7 @@ impl Builder {
     /// | no data, and all listed peers are empty | agrees with them on one node that restores the backup, as the only voter |
     /// | no data, and a peer's cluster was restored from this backup | joins that cluster |
     /// | data of a cluster that was restored from this backup | restarts |
-    /// | other data, or a peer with other data or another backup | fails with [`Error::Backup`](crate::Error::Backup), and replaces nothing |
+    /// | other data, or a peer with other data or another backup | fails with [`Error::Backup`], and replaces nothing |
     /// | no data, and a peer that does not answer | waits, and logs why |
     ///
     /// Remove the setting once the cluster runs, because every start reads the file.

@@ -70,7 +70,8 @@ impl Builder {
     }
 
     /// Like [`Builder::start`], for a state in your own [database](crate::engine). `open` opens or creates it in the
-    /// given directory, which is `state` in the node's own and must start out empty. It may block, and may be called several times.
+    /// given directory, which is `state` in the node's own and must start out empty. It may block, and may be called
+    /// several times.
     ///
     /// # Errors
     /// As [`Builder::start_tables`].

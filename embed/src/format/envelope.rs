@@ -1,7 +1,7 @@
 //! The header that carries the time, a seed and a fence through the log (decision 43).
 //!
-//! It is [`ENVELOPE`] and six numbers of 8 little-endian bytes each, in the order of the fields. A command, a batch or a
-//! control message follows. With nothing after it, the entry is a *tick*, which only advances the clock.
+//! It is [`ENVELOPE`] and six numbers of 8 little-endian bytes each, in the order of the fields. A command, a batch or
+//! a control message follows. With nothing after it, the entry is a *tick*, which only advances the clock.
 
 use bytes::{BufMut as _, Bytes};
 use quorate_core::Term;

@@ -20,7 +20,8 @@ pub(super) struct EnvelopeWriter {
     pub(super) uses_context: bool,
 }
 
-/// The time for an envelope. Only [`EnvelopeWriter::time`] creates one, so no command can be sent with an unconfirmed time.
+/// The time for an envelope. Only [`EnvelopeWriter::time`] creates one, so no command can be sent with an unconfirmed
+/// time.
 #[derive(Clone, Copy)]
 pub(super) struct ConfirmedTime {
     /// `None` if commands [need no time](EnvelopeWriter::needs_time).

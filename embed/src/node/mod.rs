@@ -34,6 +34,8 @@ use quorate_runtime_tokio as runtime;
 use quorate_transport_quic::Credentials;
 use tokio::time::Instant;
 
+#[cfg(doc)]
+use crate::{env::Health, error::Error};
 use crate::{
     env::{Probe as _, Status},
     error::{Result, Stopped},
@@ -91,7 +93,7 @@ impl<S: Replicate> Node<S> {
     /// it may still be applied.
     ///
     /// # Errors
-    /// After [`Error::Unknown`](crate::Error::Unknown), the command may or may not be applied. After [`Error::Reply`](crate::Error::Reply) it was applied.
+    /// After [`Error::Unknown`], the command may or may not be applied. After [`Error::Reply`] it was applied.
     /// After any other error it was not.
     pub async fn propose(&self, command: S::Command) -> Result<S::Reply> {
         let shared = self.shared();
@@ -149,7 +151,7 @@ impl<S: Replicate> Node<S> {
     }
 
     /// Returns whether this node can serve: it completes a [read](Node::read) within an election timeout, and no
-    /// majority has another state. For a check that also works during the start, see [`Health`](crate::Health).
+    /// majority has another state. For a check that also works during the start, see [`Health`].
     pub async fn is_ready(&self) -> bool {
         self.shared().clone().is_ready().await
     }
@@ -167,7 +169,7 @@ impl<S: Replicate> Node<S> {
     /// Afterwards, releases of this crate before 0.1.3 cannot run in the cluster.
     ///
     /// # Errors
-    /// [`Error::Refused`](crate::Error::Refused) if a member runs such a release or the application has no context, and otherwise as
+    /// [`Error::Refused`] if a member runs such a release or the application has no context, and otherwise as
     /// [`Node::propose`]. It is safe to repeat the call.
     pub async fn reset_clock(&self) -> Result<()> {
         self.any().reset_clock().await
@@ -180,7 +182,7 @@ impl<S: Replicate> Node<S> {
     /// and it is not encrypted.
     ///
     /// # Errors
-    /// [`Error::Backup`](crate::Error::Backup) if `file` exists or cannot be written, and otherwise as [`Node::read`].
+    /// [`Error::Backup`] if `file` exists or cannot be written, and otherwise as [`Node::read`].
     pub async fn backup(&self, file: impl Into<PathBuf>) -> Result<()> {
         self.any().backup(file.into()).await
     }
@@ -196,7 +198,7 @@ impl<S: Replicate> Node<S> {
     /// Removes a member, which then stops with [`Stopped::Removed`]. Adding a voter needs no call: start it.
     ///
     /// # Errors
-    /// [`Error::Membership`](crate::Error::Membership) if there is no such member or the remaining voters have no quorum, and otherwise as
+    /// [`Error::Membership`] if there is no such member or the remaining voters have no quorum, and otherwise as
     /// [`Node::propose`].
     pub async fn remove_member(&self, id: NodeId) -> Result<()> {
         self.any().remove_member(id).await
@@ -215,7 +217,7 @@ impl<S: Replicate> Node<S> {
     /// Makes a learner a voter.
     ///
     /// # Errors
-    /// [`Error::Membership`](crate::Error::Membership) if it is not a learner or has not caught up, and otherwise as [`Node::propose`].
+    /// [`Error::Membership`] if it is not a learner or has not caught up, and otherwise as [`Node::propose`].
     pub async fn promote(&self, id: NodeId) -> Result<()> {
         self.any().promote(id).await
     }

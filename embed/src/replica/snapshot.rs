@@ -1,5 +1,5 @@
-//! The snapshot of a [`Replica`]: [`SNAPSHOT_MAGIC`], a version byte, the member list, from version 2 a [`Recorded`], and the
-//! snapshot of the sessions. Each message is preceded by its length as 4 little-endian bytes.
+//! The snapshot of a [`Replica`]: [`SNAPSHOT_MAGIC`], a version byte, the member list, from version 2 a [`Recorded`],
+//! and the snapshot of the sessions. Each message is preceded by its length as 4 little-endian bytes.
 //!
 //! Version 1 is written while nothing is recorded, which is so for as long as a member runs the first release of this
 //! crate. Version 3 has the layout of version 2, and keeps 0.1.2 from ignoring [`Recorded::protocol`].

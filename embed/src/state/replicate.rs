@@ -23,8 +23,8 @@ pub trait Replicate: Sealed + Sized + 'static {
     type Adapter: Adapter<Self>;
 }
 
-/// A state whose commands and replies are serde types: any [`Service`](super::Service) or [`App`](crate::App), or a state
-/// [on disk](crate::engine::OnDisk).
+/// A state whose commands and replies are serde types: any [`Service`](super::Service) or [`App`](crate::App), or a
+/// state [on disk](crate::engine::OnDisk).
 pub trait Typed:
     Replicate<Command: Serialize + DeserializeOwned, Reply: Serialize + DeserializeOwned>
 {

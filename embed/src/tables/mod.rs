@@ -55,8 +55,8 @@
 //! # }
 //! ```
 //!
-//! Everything else on [`Node`](crate::Node) and [`Builder`](crate::Builder) works as for a state in memory. `docs/tables.md` in the repository says
-//! when to choose tables, and what they cost.
+//! Everything else on [`Node`](crate::Node) and [`Builder`](crate::Builder) works as for a state in memory.
+//! `docs/tables.md` in the repository says when to choose tables, and what they cost.
 //!
 //! # Failures
 //!
