@@ -68,7 +68,7 @@ pub fn migrate<S: Service>(machine: &mut Machine<S>, entry: &Entry, version: u32
 }
 
 fn switch_version<S: Replicate>(machine: &mut S::Machine, entry: &Entry, versions: RangeInclusive<u32>) {
-    S::Adapter::switch_version(machine, entry.id, Envelope::open(&entry.payload).0, versions);
+    S::PrivateAdapter::switch_version(machine, entry.id, Envelope::open(&entry.payload).0, versions);
 }
 
 /// Checks that `state` would survive a snapshot.
@@ -76,7 +76,7 @@ fn switch_version<S: Replicate>(machine: &mut S::Machine, entry: &Entry, version
 /// # Errors
 /// If it would be decoded as another state, or not at all.
 pub fn check_snapshot<S: Service>(state: &S) -> Result<(), CodecError> {
-    <<S as Replicate>::Adapter as Adapter<S>>::export(&Machine::new(state.clone())).map(drop)
+    <<S as Replicate>::PrivateAdapter as Adapter<S>>::export(&Machine::new(state.clone())).map(drop)
 }
 
 /// Encodes a command as [`Node::propose`](crate::Node::propose) does.
@@ -92,16 +92,16 @@ pub fn encode_command<T: Serialize + DeserializeOwned>(command: &T) -> Result<By
 /// # Errors
 /// If it stands for a failure, or is no reply of `S`.
 pub fn decode_reply<S: Replicate>(reply: Bytes) -> Result<S::Reply, Error> {
-    S::Adapter::decode(reply)
+    S::PrivateAdapter::decode(reply)
 }
 
 /// Returns the version of the release `S`.
 #[must_use]
 pub const fn version<S: Replicate>() -> u32 {
-    S::Adapter::VERSION
+    S::PrivateAdapter::VERSION
 }
 
 /// Returns the first version that understands `command`.
 pub fn required_version<S: Replicate>(command: &S::Command) -> u32 {
-    S::Adapter::required_version(command)
+    S::PrivateAdapter::required_version(command)
 }

@@ -3,7 +3,7 @@
 //! | Module | Job |
 //! | --- | --- |
 //! | `start` | One call for each kind of state. Only this module knows the application's types |
-//! | `plan` | Checks the settings, and derives those of the layers below |
+//! | `plan` | Checks the settings, derives those of the layers below, and opens the port and the directory |
 //! | `hooks` | What the simulator and a test cluster replace |
 
 mod hooks;

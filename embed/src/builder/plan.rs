@@ -1,4 +1,5 @@
-//! Checks a builder's settings, and derives those of the layers below. Nothing here is generic.
+//! The part of a start that is the same for every state: checks a builder's settings, derives those of the layers
+//! below, and opens the port and the directory.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,11 +8,11 @@ use quorate_runtime_tokio::SnapshotLimits;
 use super::Builder;
 use crate::{
     cluster::{RaftBuilder, Settings, Start, address::Address, system},
-    env::{Boxed, Environment},
+    env::{BoxedFuture, Environment},
     error::{Error, Result},
     format::envelope,
     members::control::RegistryType,
-    node::{Limits, Options, Policy, entry_overhead},
+    node::{CheckPolicy, Limits, Options, entry_overhead},
     replica::{PROTOCOL, Release},
     state::{Kind, Monitor},
 };
@@ -44,7 +45,7 @@ impl Plan {
         kind: Kind,
         app: u32,
         initial_hash: Option<u64>,
-    ) -> Boxed<'static, Result<Self>> {
+    ) -> BoxedFuture<'static, Result<Self>> {
         Box::pin(async move {
             let limits = builder.limits(kind.uses_context()).map_err(Error::Config)?;
             let event_buffer = builder.event_buffer;
@@ -71,7 +72,7 @@ impl Plan {
                 snapshot_speedup = SNAPSHOT_SPEEDUP;
             }
 
-            let policy = Policy {
+            let policy = CheckPolicy {
                 tick: config.election_timeout,
                 compares: config.state_hash_every.is_some(),
                 stops: builder.stop_on_divergence,
@@ -88,7 +89,7 @@ impl Plan {
         if self.options.kind.uses_context() { self.builder.event_buffer } else { 1 }
     }
 
-    pub(super) fn begin(&self, registry: RegistryType) -> Boxed<'static, Result<Start>> {
+    pub(super) fn begin(&self, registry: RegistryType) -> BoxedFuture<'static, Result<Start>> {
         self.builder.clone().begin(self.version, registry, self.options.kind.is_on_disk())
     }
 
@@ -112,7 +113,7 @@ impl Builder {
         version: u32,
         registry: RegistryType,
         has_engine: bool,
-    ) -> Boxed<'static, Result<Start>> {
+    ) -> BoxedFuture<'static, Result<Start>> {
         Box::pin(async move {
             let settings = self.settings(version).map_err(Error::Config)?;
             let environment = match (self.hooks.environment, self.hooks.network_and_clock) {

@@ -157,7 +157,7 @@ impl Builder {
         new: impl FnMut(MachineContext, Sinks<S>) -> F,
     ) -> Result<Node<S>> {
         const {
-            let version = S::Adapter::VERSION;
+            let version = S::PrivateAdapter::VERSION;
             assert!(version >= 1 && version <= MAX_APP_VERSION, "`VERSION` must be from 1 to 16,777,216");
         }
 
@@ -165,7 +165,8 @@ impl Builder {
         let health = self.health();
         let start = async {
             let observer = self.hooks.observer()?;
-            let plan = Plan::new(self, S::Adapter::KIND, S::Adapter::VERSION, initial_hash?).await?;
+            let plan =
+                Plan::new(self, S::PrivateAdapter::KIND, S::PrivateAdapter::VERSION, initial_hash?).await?;
 
             // The attempts take turns, but the compiler cannot know that.
             let new = Mutex::new(new);

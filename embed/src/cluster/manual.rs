@@ -18,7 +18,7 @@ use super::{
     system::{self, STORE_CACHE},
 };
 use crate::{
-    env::Boxed,
+    env::BoxedFuture,
     error::{Error, Result, Stopped},
     members::{
         Expelled, NewStore, Options, Peers,
@@ -63,7 +63,7 @@ pub(crate) fn start<'a>(
     machine: AnyMachine,
     registry: RegistryType,
     tune: Tune<'a>,
-) -> Boxed<'a, Result<AnyMember>> {
+) -> BoxedFuture<'a, Result<AnyMember>> {
     Box::pin(run(manual, dir, settings, machine, registry, tune))
 }
 

@@ -115,7 +115,7 @@ async fn stop(presence: &Presence, reason: Stopped, record: impl FnOnce(&mut Sta
 async fn measure(presence: &Presence, client: &Client, view: &View) {
     let (cluster, mut has_writes) = (view.list.cluster, presence.lock().measured.has_writes);
     if !has_writes {
-        let Ok(read) = client.inspect(move |machine| machine.has_accepted_writes(cluster)).await else {
+        let Ok(read) = client.inspect(move |registry| registry.has_accepted_writes(cluster)).await else {
             return;
         };
         has_writes = read;

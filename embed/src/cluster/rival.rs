@@ -56,7 +56,7 @@ pub(super) async fn settle(presence: &Presence, client: &Client) -> Result<Optio
             break;
         }
         if let Some(members) = &members {
-            let has_writes = match client.read(move |machine| machine.has_accepted_writes(cluster)).await {
+            let has_writes = match client.read(move |registry| registry.has_accepted_writes(cluster)).await {
                 Ok(has_writes) => has_writes,
                 // The member reports why it has stopped.
                 Err(ReadError::Stopped(_)) => return Ok(None),

@@ -65,7 +65,7 @@ impl Sponsor for Admission {
         let client = self.client.clone();
         let cluster = client.cluster;
         Box::pin(async move {
-            client.read(move |machine| is_gone(machine.member_list(), cluster, id, &address)).await.ok()
+            client.read(move |registry| is_gone(registry.member_list(), cluster, id, &address)).await.ok()
         })
     }
 
@@ -92,7 +92,8 @@ impl Admission {
             return Err("it belongs to another cluster".into());
         }
         let version = record.version;
-        let read = client.read(move |machine| (machine.member_list().clone(), machine.check_joiner(version)));
+        let read =
+            client.read(move |registry| (registry.member_list().clone(), registry.check_joiner(version)));
         let (list, is_supported) = read.await?;
         is_supported.map_err(|why| Refusal { why, is_final: true })?;
         if list.cluster != client.cluster || without_address(&list, &self.known).is_some() {
@@ -126,7 +127,7 @@ impl Admission {
                 reserved = Some(id);
             } else if kind == Kind::AddLearner
                 && holders.len() == 1
-                && client.inspect(|machine| machine.can_replace_learner()).await?
+                && client.inspect(|registry| registry.can_replace_learner()).await?
             {
                 // After a separate removal, an interrupted attempt would leave no trace that the node must not vote.
                 info!(node = %node.id(), "replacing node {id}, because the learner at {address} has lost its state");
@@ -145,7 +146,7 @@ impl Admission {
         client.propose(0, Change::Claim(Record { id: id.0, ..record })).await?;
         info!(node = %node.id(), "admitted node {id} at {address}");
 
-        let mut members = client.inspect(|machine| machine.member_list().members.clone()).await?;
+        let mut members = client.inspect(|registry| registry.member_list().members.clone()).await?;
         // This node may have started with a new address that it has not published yet.
         if let Some(own) = self.known.iter().find(|known| known.id == node.id().0) {
             members.iter_mut().filter(|member| member.id == own.id).for_each(|member| member.clone_from(own));

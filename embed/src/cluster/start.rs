@@ -17,7 +17,7 @@ use super::{
     store::{self, Found, Loss},
 };
 use crate::{
-    env::{Boxed, Environment, MachineContext, backup_file::Verified},
+    env::{BoxedFuture, Environment, MachineContext, backup_file::Verified},
     error::{Error, Result},
     members::{
         PeerControl, addresses,
@@ -88,7 +88,7 @@ impl Start {
         }
     }
 
-    fn verify_backup(&mut self) -> Boxed<'_, Result<()>> {
+    fn verify_backup(&mut self) -> BoxedFuture<'_, Result<()>> {
         Box::pin(async {
             if let Some(path) = self.presence.settings.restore.clone() {
                 let is_simulated = self.presence.environment.disk.is_simulated();
@@ -99,7 +99,7 @@ impl Start {
     }
 
     /// Goes on until the start needs a state machine. A node without a store first forms or joins a cluster.
-    fn prepare(&mut self) -> Boxed<'_, Result<(Purpose, MachineContext)>> {
+    fn prepare(&mut self) -> BoxedFuture<'_, Result<(Purpose, MachineContext)>> {
         Box::pin(async {
             loop {
                 let found = store::open(&self.presence).await?;
@@ -152,7 +152,7 @@ impl Start {
         }
     }
 
-    fn restore(&self, backup: Verified, machine: AnyMachine) -> Boxed<'_, Result<()>> {
+    fn restore(&self, backup: Verified, machine: AnyMachine) -> BoxedFuture<'_, Result<()>> {
         Box::pin(async move { restore::restore_or_join(&self.presence, &backup, machine).await })
     }
 
@@ -162,12 +162,16 @@ impl Start {
         builder: RaftBuilder,
         transport: Option<Arc<dyn PeerControl>>,
         machine: AnyMachine,
-    ) -> Boxed<'_, Result<Option<AnyMember>>> {
+    ) -> BoxedFuture<'_, Result<Option<AnyMember>>> {
         Box::pin(async move {
             let node = match builder.start(machine).await {
                 Ok(node) => node,
                 Err(error) => match Loss::at_start(&error) {
-                    Some(loss) => return self.replace_itself(loss).await.map(|()| None),
+                    Some(loss) => {
+                        // Joining again may take any time, and this transport belongs to the former id.
+                        drop(transport);
+                        return self.replace_itself(loss).await.map(|()| None);
+                    }
                     None => return Err(self.explain(error).await),
                 },
             };

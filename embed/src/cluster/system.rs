@@ -126,6 +126,13 @@ fn bind(
 
 /// Creates the directory if necessary, and locks it.
 fn lock(dir: &Path) -> io::Result<DirectoryLock> {
+    if dir.metadata().is_ok_and(|found| !found.is_dir()) {
+        return Err(io::Error::new(
+            io::ErrorKind::NotADirectory,
+            "it is a file; choose a directory for the node's data",
+        ));
+    }
+
     // Only the owner may read the data.
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     RedbStore::lock_directory(dir).map_err(io::Error::other)

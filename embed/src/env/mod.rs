@@ -27,4 +27,4 @@ pub(crate) use random::SystemRandom;
 
 /// A future that a function without type parameters has boxed. It is compiled once, in this crate, whereas an
 /// `async fn` is compiled again in each crate that awaits it.
-pub(crate) type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub(crate) type BoxedFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

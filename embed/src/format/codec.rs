@@ -130,8 +130,8 @@ pub(crate) fn write_command<T: Serialize + DeserializeOwned>(
     round_trip(command, Formats::All, out, decode).map(drop)
 }
 
-/// Appends the encoding of `value` to `out`, and checks that `decode` gives an equal value. That must be the function
-/// that decodes it later, because a `Deserialize` that borrows works with [`decode`] and fails with [`read`].
+/// Appends the encoding of `value` to `out`, and checks that `decode` gives an equal value. It must take the same
+/// input as the later decoding: a `Deserialize` that borrows works with [`decode`] and fails with [`read`].
 pub(crate) fn round_trip<T: Serialize + DeserializeOwned>(
     value: &T,
     formats: Formats,
@@ -252,7 +252,7 @@ fn write_as<T: Serialize>(version: u8, value: &T, mut out: impl Write) -> Result
 
 /// Decodes a value that may be too large to hold in memory twice.
 ///
-/// Each type of input would compile the deserializers for `T` again, so there is only one.
+/// Each type of input would compile the deserializers for `T` again, so every caller passes this one.
 pub(crate) fn read<T: DeserializeOwned>(input: &mut BufReader<&mut dyn Read>) -> Result<T, CodecError> {
     let value = if read_version(input)? == TAGGED {
         T::deserialize(&mut tagged::Reader::new(input)).map_err(invalid)?

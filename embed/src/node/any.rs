@@ -13,12 +13,12 @@ use tokio::{
 use super::{
     backup::{Progress, Schedule},
     envelope_writer::EnvelopeWriter,
-    shared::{NodeShared, Policy},
+    shared::{CheckPolicy, NodeShared},
     submit::{Limits, Submitter},
 };
 use crate::{
     cluster::AnyMember,
-    env::{Boxed, Health, backup_file},
+    env::{BoxedFuture, Health, backup_file},
     error::{Error, Result, Stopped},
     replica::DowncastReplica,
     state::{Kind, Monitor},
@@ -27,7 +27,7 @@ use crate::{
 /// The settings that a node needs once its member runs.
 pub(crate) struct Options {
     pub(crate) kind: Kind,
-    pub(crate) policy: Policy,
+    pub(crate) policy: CheckPolicy,
     pub(crate) limits: Limits,
     /// The hash of the state with which this node was started.
     pub(crate) initial_hash: Option<u64>,
@@ -49,7 +49,7 @@ impl AnyNode {
         replica: DowncastReplica,
         monitor: Arc<Monitor>,
         options: &Options,
-    ) -> Boxed<'_, Result<Self, Stopped>> {
+    ) -> BoxedFuture<'_, Result<Self, Stopped>> {
         let raft = member.raft().clone();
         let envelopes = EnvelopeWriter::new(member.survey(), monitor.clone(), options.kind.uses_context());
         let (report, backups) = watch::channel(Progress::default());
@@ -74,7 +74,7 @@ impl AnyNode {
                 return Err(node.shared.monitor.fault().cloned().unwrap_or(stopped));
             }
 
-            node.tasks.spawn(node.shared.clone().watch());
+            node.tasks.spawn(node.shared.clone().run_tasks());
             if let Some(schedule) = options.backups.clone() {
                 node.spawn_backups(schedule, report);
             }
@@ -137,7 +137,7 @@ impl AnyNode {
         required: u32,
         fence: Option<Term>,
         deadline: Instant,
-    ) -> Boxed<'_, Result<Bytes>> {
+    ) -> BoxedFuture<'_, Result<Bytes>> {
         Box::pin(async move {
             let NodeShared { raft, submitter, monitor, .. } = &*self.shared;
             if monitor.version() < required {
@@ -162,7 +162,7 @@ impl AnyNode {
         })
     }
 
-    pub(super) fn reset_clock(&self) -> Boxed<'_, Result<()>> {
+    pub(super) fn reset_clock(&self) -> BoxedFuture<'_, Result<()>> {
         Box::pin(async {
             match self.shared.reset_clock().await {
                 Ok(()) => Ok(()),
@@ -171,7 +171,7 @@ impl AnyNode {
         })
     }
 
-    pub(super) fn backup(&self, file: PathBuf) -> Boxed<'_, Result<()>> {
+    pub(super) fn backup(&self, file: PathBuf) -> BoxedFuture<'_, Result<()>> {
         Box::pin(async {
             match backup_file::save(&self.shared.raft, self.member.client.cluster, file).await {
                 Ok(()) => Ok(()),
@@ -185,7 +185,7 @@ impl AnyNode {
         self.shared.monitor.fault().cloned().unwrap_or(stopped)
     }
 
-    pub(super) fn shutdown(&self) -> Boxed<'_, ()> {
+    pub(super) fn shutdown(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             self.shared.tick_before_shutdown().await;
             self.shared.record_hash().await;

@@ -29,12 +29,12 @@ impl NodeShared {
     /// Records the hash of the current state, so that the next start can verify its replay up to here.
     pub(super) async fn record_hash(&self) {
         if self.read_slowly(|replica| replica.record_hash()).await.is_some() {
-            self.save().await;
+            self.save_hash().await;
         }
     }
 
     /// Waits until a majority has the same state, or no member is known to have another.
-    pub(super) async fn until_confirmed(&self) {
+    pub(super) async fn until_majority_agrees(&self) {
         let from = self.raft.progress().borrow().applied;
         let mut unanswered = 0;
         while self.monitor.comparable_since().is_some() && unanswered < UNANSWERED {
@@ -44,7 +44,7 @@ impl NodeShared {
                 sleep(POLL).await;
             }
             let patience = match self.agreement().disputed > from {
-                true => self.pause() * TICKS_PER_COMPARISON,
+                true => self.check_interval() * TICKS_PER_COMPARISON,
                 false => self.policy.tick + self.monitor.hashed().took * 2,
             };
             let confirmed = async {
@@ -79,7 +79,7 @@ impl NodeShared {
         {
             // The recorded hash is of the wrong state. If the fault was in memory, a replay gives the right one.
             self.monitor.hashed().is_wrong = true;
-            self.save().await;
+            self.save_hash().await;
             let reason = Stopped::Diverged { node: self.raft.id(), index };
             error!("{reason}");
             self.monitor.fail(reason);
@@ -97,11 +97,11 @@ impl NodeShared {
         self.is_hash_arbitrary.load(Relaxed)
     }
 
-    pub(super) async fn check_forever(&self) {
+    pub(super) async fn compare_forever(&self) {
         let mut work = 0;
         let mut due_since = None;
         for tick in (1..=TICKS_PER_COMPARISON).cycle() {
-            sleep(self.pause()).await;
+            sleep(self.check_interval()).await;
             let progress = *self.raft.progress().borrow();
             // A cluster that only waits for a timer is at rest.
             let work_now = progress.applied.0.saturating_sub(self.monitor.stopwatch.idle_ticks());
@@ -116,7 +116,7 @@ impl NodeShared {
                 continue;
             }
             if self.raft.compare_state().await.is_ok() {
-                self.save().await;
+                self.save_hash().await;
             }
             // Replicas that are at rest hash at the same index, and need no entry for that.
             if is_comparison && is_busy && is_leader && self.monitor.comparable_since().is_some() {
@@ -129,12 +129,12 @@ impl NodeShared {
         *self.raft.agreement().borrow()
     }
 
-    fn pause(&self) -> Duration {
+    fn check_interval(&self) -> Duration {
         self.policy.tick.max(self.monitor.hashed().took.saturating_mul(PAUSE_PER_HASH))
     }
 
     /// Writes the latest hash to the node file.
-    async fn save(&self) {
+    async fn save_hash(&self) {
         let update = |stored: &mut Option<RecordedHash>| {
             let hashed = self.monitor.hashed();
             *stored = hashed.recorded_hash.or(*stored).filter(|_| !hashed.is_wrong);

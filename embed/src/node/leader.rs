@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::{Node, shared::NodeShared};
-use crate::{env::Boxed, error::Stopped, format::Formats, state::Typed};
+use crate::{env::BoxedFuture, error::Stopped, format::Formats, state::Typed};
 
 impl<S: Typed> Node<S> {
     /// Runs `task` each time that this node becomes the leader, and cancels it when that leadership ends. Returns once
@@ -98,7 +98,7 @@ impl NodeShared {
     }
 
     /// Returns `true` once all that earlier tasks have proposed is applied, or never will be.
-    fn has_settled(&self, term: Term) -> Boxed<'_, bool> {
+    fn has_settled(&self, term: Term) -> BoxedFuture<'_, bool> {
         Box::pin(async move {
             let deadline = Instant::now() + self.submitter.limits().timeout;
             // A read would not wait for a command of this term that has yet to be committed.

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use super::AnyNode;
 use crate::{
     cluster::address::Address,
-    env::Boxed,
+    env::BoxedFuture,
     error::{Error, Result, Stopped},
     members::{Kind, control::UpdateError},
     replica::Release,
@@ -75,7 +75,7 @@ impl AnyNode {
         self.change(Kind::Promote, id.0, Vec::new()).await.map(drop)
     }
 
-    fn change(&self, kind: Kind, id: u64, urls: Vec<String>) -> Boxed<'_, Result<NodeId>> {
+    fn change(&self, kind: Kind, id: u64, urls: Vec<String>) -> BoxedFuture<'_, Result<NodeId>> {
         Box::pin(async move {
             let request = self.member.client.request(kind, id, urls);
             match timeout(CHANGE_TIMEOUT, request).await.unwrap_or(Err(UpdateError::Unknown)) {

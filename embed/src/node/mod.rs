@@ -46,7 +46,7 @@ use shared::NodeShared;
 
 pub(crate) use any::{AnyNode, Options};
 pub use membership::MemberInfo;
-pub(crate) use shared::Policy;
+pub(crate) use shared::CheckPolicy;
 pub(crate) use submit::{Limits, entry_overhead};
 
 /// A running member of a cluster. Every call works on every node, leader or not.
@@ -98,11 +98,11 @@ impl<S: Replicate> Node<S> {
     pub async fn propose(&self, command: S::Command) -> Result<S::Reply> {
         let shared = self.shared();
         let deadline = Instant::now() + shared.submitter.limits().timeout;
-        let required_version = S::Adapter::required_version(&command);
-        let command = S::Adapter::encode(command, shared.monitor.formats())?;
+        let required_version = S::PrivateAdapter::required_version(&command);
+        let command = S::PrivateAdapter::encode(command, shared.monitor.formats())?;
 
         let reply = self.any().propose(command, required_version, self.fence, deadline).await?;
-        S::Adapter::decode(reply)
+        S::PrivateAdapter::decode(reply)
     }
 
     /// Runs `read` on a state that includes every command that any node acknowledged before this call.
@@ -115,7 +115,8 @@ impl<S: Replicate> Node<S> {
         &self,
         read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Result<R> {
-        self.finish(self.raft().read(|replica| S::Adapter::begin_read(replica.machine(), read)).await).await
+        self.finish(self.raft().read(|replica| S::PrivateAdapter::begin_read(replica.machine(), read)).await)
+            .await
     }
 
     /// Like [`Node::read`], but needs no quorum. The state includes every command that **this** node has
@@ -128,8 +129,10 @@ impl<S: Replicate> Node<S> {
         &self,
         read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Result<R> {
-        self.finish(self.raft().read_stale(|replica| S::Adapter::begin_read(replica.machine(), read)).await)
-            .await
+        self.finish(
+            self.raft().read_stale(|replica| S::PrivateAdapter::begin_read(replica.machine(), read)).await,
+        )
+        .await
     }
 
     /// Returns this node's id.
@@ -283,7 +286,7 @@ impl<S: Replicate> Node<S> {
     ) -> Result<(R, Events<S::Event>)> {
         let topic = self.inner.events.clone();
         let begin = move |replica: &Replica<_>| {
-            (S::Adapter::begin_read(replica.machine(), read), Events::of(&topic, Index(0)))
+            (S::PrivateAdapter::begin_read(replica.machine(), read), Events::of(&topic, Index(0)))
         };
         match self.raft().read(begin).await {
             Ok((reading, events)) => Ok((reading.finish().await?, events)),

@@ -28,7 +28,7 @@ pub(super) struct NodeShared {
     pub(super) monitor: Arc<Monitor>,
     pub(super) file: NodeFile,
     pub(super) survey: Survey,
-    pub(super) policy: Policy,
+    pub(super) policy: CheckPolicy,
     pub(super) stopped: watch::Receiver<Option<Stopped>>,
     pub(super) backups: watch::Receiver<backup::Progress>,
     /// Equal states were found to have different hashes.
@@ -36,7 +36,7 @@ pub(super) struct NodeShared {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Policy {
+pub(crate) struct CheckPolicy {
     /// The shortest pause between two checks: the election timeout.
     pub(crate) tick: Duration,
     /// Whether replicas compare their hashes.
@@ -47,14 +47,14 @@ pub(crate) struct Policy {
 
 impl NodeShared {
     /// Records and compares hashes, switches versions and drives the clock, until the node stops.
-    pub(super) async fn watch(self: Arc<Self>) {
+    pub(super) async fn run_tasks(self: Arc<Self>) {
         let envelopes = self.submitter.envelopes();
         tokio::select! {
             biased;
             _ = self.raft.stopped() => {}
             () = self.stop_if_outvoted(), if self.policy.stops => {}
             () = self.monitor.must_stop.notified() => self.raft.shutdown().await,
-            () = self.check_forever() => {}
+            () = self.compare_forever() => {}
             () = self.drive_timers() => {}
             () = envelopes.keep_surveying(self.policy.tick), if envelopes.uses_context => {}
         }

@@ -47,7 +47,7 @@ impl NodeShared {
             tokio::select! {
                 biased;
                 () = self.stop_if_outvoted() => {}
-                () = self.until_confirmed() => {}
+                () = self.until_majority_agrees() => {}
             }
         }
     }

@@ -86,11 +86,11 @@ pub(super) fn adapter_of<S: Replicate>() -> Box<dyn AnyAdapter<S::Machine>> {
 
 impl<S: Replicate> AnyAdapter<S::Machine> for PhantomData<fn(S)> {
     fn kind(&self) -> Kind {
-        S::Adapter::KIND
+        S::PrivateAdapter::KIND
     }
 
     fn version(&self) -> u32 {
-        S::Adapter::VERSION
+        S::PrivateAdapter::VERSION
     }
 
     fn switch_version(
@@ -100,22 +100,22 @@ impl<S: Replicate> AnyAdapter<S::Machine> for PhantomData<fn(S)> {
         envelope: Option<Envelope>,
         versions: RangeInclusive<u32>,
     ) {
-        S::Adapter::switch_version(machine, entry, envelope, versions);
+        S::PrivateAdapter::switch_version(machine, entry, envelope, versions);
     }
 
     fn reset_clock(&self, machine: &mut S::Machine, entry: LogId, envelope: Envelope) {
-        S::Adapter::reset_clock(machine, entry, envelope);
+        S::PrivateAdapter::reset_clock(machine, entry, envelope);
     }
 
     fn configure(&self, machine: &mut S::Machine, formats: Formats, version: u32) {
-        S::Adapter::configure(machine, formats, version);
+        S::PrivateAdapter::configure(machine, formats, version);
     }
 
     fn export(&self, machine: &S::Machine) -> Result<Bytes, CodecError> {
-        S::Adapter::export(machine)
+        S::PrivateAdapter::export(machine)
     }
 
     fn has_arbitrary_hash(&self, machine: &S::Machine) -> bool {
-        S::Adapter::has_arbitrary_hash(machine)
+        S::PrivateAdapter::has_arbitrary_hash(machine)
     }
 }

@@ -75,7 +75,7 @@ pub struct Replica<M> {
 
 #[derive(Clone, Copy, Debug)]
 struct Expected {
-    recorded: RecordedHash,
+    hash: RecordedHash,
     /// Whether another hash stops the replica.
     enforce: bool,
 }
@@ -126,9 +126,9 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Makes the replica check its replay against the hash that the node's previous run has recorded.
-    pub(crate) fn expecting(mut self, recorded: Option<RecordedHash>, enforce: bool) -> Self {
-        let recorded = recorded.filter(|recorded| recorded.index > self.applied().index.0);
-        self.expected = recorded.map(|recorded| Expected { recorded, enforce });
+    pub(crate) fn expecting(mut self, hash: Option<RecordedHash>, enforce: bool) -> Self {
+        let hash = hash.filter(|hash| hash.index > self.applied().index.0);
+        self.expected = hash.map(|hash| Expected { hash, enforce });
         self.monitor.set_replaying(self.expected.is_some());
         self
     }
@@ -183,10 +183,10 @@ impl<M: StateMachine> Replica<M> {
         if !self.pieces.is_empty() && !self.takes_initial_state() {
             self.pieces = Vec::new();
         }
-        let Some(expected) = self.expected.take_if(|expected| expected.recorded.index <= id.index.0) else {
+        let Some(expected) = self.expected.take_if(|expected| expected.hash.index <= id.index.0) else {
             return;
         };
-        let RecordedHash { index, term, hash } = expected.recorded;
+        let RecordedHash { index, term, hash } = expected.hash;
         // Otherwise a snapshot has skipped the entry, or the store is an older copy that never had it.
         let is_the_entry = (index, term) == (id.index.0, id.term.0) && self.monitor.is_replaying();
         let differs = || self.machine().state_hash().is_some_and(|ours| ours != hash);

@@ -80,7 +80,7 @@ pub trait Adapter<S: Replicate> {
 }
 
 /// What the steps of `S` change.
-pub(super) type Target<S> = <<S as Replicate>::Adapter as Adapter<S>>::Target;
+pub(super) type Target<S> = <<S as Replicate>::PrivateAdapter as Adapter<S>>::Target;
 
 /// The kinds of replicated state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

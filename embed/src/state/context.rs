@@ -146,7 +146,7 @@ impl<S: Replicate> Context<S> {
 impl<S: Replicate> Default for Context<S> {
     /// Returns a context at the release's own version.
     fn default() -> Self {
-        Self::new(Timeline::NEW, LogId::ZERO, 0, S::Adapter::VERSION)
+        Self::new(Timeline::NEW, LogId::ZERO, 0, S::PrivateAdapter::VERSION)
     }
 }
 

@@ -28,7 +28,7 @@ impl<M: StateMachine> Replicate for Plain<M> {
     type State = M;
     type Event = Infallible;
     type Machine = M;
-    type Adapter = PlainAdapter;
+    type PrivateAdapter = PlainAdapter;
 }
 
 #[derive(Debug)]

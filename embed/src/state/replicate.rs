@@ -19,8 +19,9 @@ pub trait Replicate: Sealed + Sized + 'static {
     /// The state machine that runs it.
     type Machine: StateMachine;
 
+    // The name is unusual, because it could be ambiguous with an item of the application's own traits.
     #[doc(hidden)]
-    type Adapter: Adapter<Self>;
+    type PrivateAdapter: Adapter<Self>;
 }
 
 /// A state whose commands and replies are serde types: any [`Service`](super::Service) or [`App`](crate::App), or a

@@ -34,7 +34,7 @@ impl<S: Typed> Run<'_, S> {
             let Some(command) = self.cx.timeline.cancel(id) else { continue };
             if let Some(command) = self.decode(&command, "scheduled command") {
                 self.before(Cause::Timer(&command));
-                let result = S::Adapter::apply(self.state, command, &mut self.cx);
+                let result = S::PrivateAdapter::apply(self.state, command, &mut self.cx);
                 let reply = self.check(result);
                 self.after_unheard(reply.as_ref());
             }
@@ -45,7 +45,7 @@ impl<S: Typed> Run<'_, S> {
     pub(super) fn command(&mut self, command: &[u8], out: Option<&mut Vec<u8>>) {
         let Some(command) = self.decode(command, "command") else { return };
         self.before(Cause::Command(&command));
-        let result = S::Adapter::apply(self.state, command, &mut self.cx);
+        let result = S::PrivateAdapter::apply(self.state, command, &mut self.cx);
         let reply = self.check(result);
         match (self.after(reply.as_ref()), reply, out) {
             (None, Some(reply), Some(out)) => codec::write_reply(&reply, out),
@@ -61,7 +61,7 @@ impl<S: Typed> Run<'_, S> {
         }
         self.cx.version = version;
         self.before(Cause::Migration(version));
-        let result = S::Adapter::migrate(self.state, version, &mut self.cx);
+        let result = S::PrivateAdapter::migrate(self.state, version, &mut self.cx);
         self.check(result);
         self.after_unheard(None);
     }
@@ -119,7 +119,7 @@ impl<S: Typed> Run<'_, S> {
             let look = |state: &S::State, hash| {
                 observer.after(Effect { state, hash, reply, events, timers, failure });
             };
-            *self.error = S::Adapter::inspect(self.state, look).err();
+            *self.error = S::PrivateAdapter::inspect(self.state, look).err();
         }
         for event in self.cx.events.drain(..) {
             let _no_subscribers = self.sinks.map(|sinks| sinks.events.send(Ok((self.entry.index, event))));

@@ -17,6 +17,7 @@ mod propose;
 mod released;
 mod seats;
 mod shapes;
+mod signatures;
 mod simulation;
 mod single;
 mod support;

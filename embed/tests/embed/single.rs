@@ -86,7 +86,8 @@ async fn bad_settings_are_explained_and_create_nothing() {
     let dir = root.path().join("data");
     let short = &SECRET[..20];
     let listed = |builder: Builder| builder.advertise(address()).peers([address()]);
-    let cases: [(&dyn Fn(Builder) -> Builder, &str); 9] = [
+    let cases: [(&dyn Fn(Builder) -> Builder, &str); 10] = [
+        (&|builder| builder.election_timeout(std::time::Duration::ZERO), "election_timeout is 0ns"),
         (&|builder| builder.max_command_bytes(32 << 20), "from 1 to 31 MiB"),
         (&|builder| builder.propose_timeout(std::time::Duration::ZERO), "must not be zero"),
         (&|builder| listed(builder), "needs the cluster's secret"),
@@ -141,4 +142,11 @@ async fn bind_retries_while_the_port_is_in_use() {
     // `join!` polls in order, so the first attempt finds the port in use.
     let (node, ()) = tokio::join!(site.start(0), async { drop(socket) });
     assert_eq!(node.propose(1).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn a_file_is_refused_as_the_data_directory() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let error = quorate::open(file.path(), Counter::default()).await.unwrap_err();
+    assert!(error.to_string().contains("it is a file; choose a directory"), "{error}");
 }

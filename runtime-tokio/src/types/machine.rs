@@ -12,7 +12,7 @@ use super::reply::{AnyReply, DecodeReply, cast};
 
 /// A state machine of any type. Not a stable interface.
 pub struct AnyMachine {
-    inner: Box<dyn Boxed>,
+    inner: Box<dyn DynMachine>,
     pub(crate) decode_reply: DecodeReply,
 }
 
@@ -20,7 +20,7 @@ impl AnyMachine {
     /// Erases the type of `machine`. An `AnyMachine` is returned as it is.
     pub fn new<S: StateMachine>(machine: S) -> Self {
         cast(machine).unwrap_or_else(|machine| Self {
-            inner: Box::new(Typed(machine)),
+            inner: Box::new(ErasingReplies(machine)),
             decode_reply: AnyReply::decode::<S::Reply>,
         })
     }
@@ -32,8 +32,8 @@ impl AnyMachine {
     #[must_use]
     pub fn downcast_ref<S: StateMachine>(&self) -> &S {
         let inner: &dyn Any = &*self.inner;
-        match inner.downcast_ref::<Typed<S>>() {
-            Some(typed) => &typed.0,
+        match inner.downcast_ref::<ErasingReplies<S>>() {
+            Some(machine) => &machine.0,
             None => (self as &dyn Any).downcast_ref().expect("a handle has the type of its state machine"),
         }
     }
@@ -46,12 +46,12 @@ impl fmt::Debug for AnyMachine {
 }
 
 /// What an [`AnyMachine`] needs from its contents.
-trait Boxed: StateMachine<Command = Bytes, Reply = AnyReply> + Any {}
+trait DynMachine: StateMachine<Command = Bytes, Reply = AnyReply> + Any {}
 
-impl<S: StateMachine> Boxed for Typed<S> {}
+impl<S: StateMachine> DynMachine for ErasingReplies<S> {}
 
 /// Erases the replies of `S`.
-struct Typed<S>(S);
+struct ErasingReplies<S>(S);
 
 /// Forwards every method but `apply` to a field.
 macro_rules! forward_to {
@@ -119,7 +119,7 @@ macro_rules! forward_to {
 }
 
 #[deny(clippy::missing_trait_methods, reason = "a default method would hide the application's")]
-impl<S: StateMachine> StateMachine for Typed<S> {
+impl<S: StateMachine> StateMachine for ErasingReplies<S> {
     type Command = Bytes;
     type Reply = AnyReply;
 

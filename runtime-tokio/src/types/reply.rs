@@ -13,15 +13,15 @@ pub struct AnyReply(Contents);
 enum Contents {
     /// The most common type of reply needs no allocation.
     Bytes(Bytes),
-    Other(Box<dyn Boxed>),
+    Other(Box<dyn DynReply>),
 }
 
 /// What an [`AnyReply`] needs from its contents.
-trait Boxed: Any + Send {
+trait DynReply: Any + Send {
     fn encode(self: Box<Self>) -> Bytes;
 }
 
-impl<R: Into<Bytes> + Send + 'static> Boxed for R {
+impl<R: Into<Bytes> + Send + 'static> DynReply for R {
     fn encode(self: Box<Self>) -> Bytes {
         (*self).into()
     }

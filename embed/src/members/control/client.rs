@@ -94,7 +94,7 @@ impl Client {
     /// Implements [`outcome`].
     async fn outcome(&self, number: u64) -> Option<Result<(), MembershipError>> {
         loop {
-            let list = self.inspect(|machine| machine.member_list().clone()).await.ok()?;
+            let list = self.inspect(|registry| registry.member_list().clone()).await.ok()?;
             if let Some(outcome) = list.outcomes.into_iter().find(|outcome| outcome.number == number) {
                 return Some(match outcome.code {
                     0 => Ok(()),

@@ -140,6 +140,7 @@ impl Controllers {
         Self::start_with(&Client::new(node, options.cluster), options)
     }
 
+    /// `client` must belong to the cluster of `options`.
     pub(crate) fn start_with(client: &Client, options: Options) -> Self {
         let Options {
             cluster: _,

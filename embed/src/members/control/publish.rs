@@ -15,7 +15,7 @@ pub(super) async fn run(
     mut views: Views,
     expel: watch::Sender<Option<Expelled>>,
 ) {
-    own.version = client.inspect(|machine| machine.supported_version()).await.unwrap_or(own.version);
+    own.version = client.inspect(|registry| registry.supported_version()).await.unwrap_or(own.version);
     let mut published = false;
     while let Some(view) = newest(&mut views).await {
         if let Some(known) = view.member(client.cluster, own.id) {
@@ -73,7 +73,7 @@ mod tests {
             .unwrap();
         let client = Client::new(&node, 7);
         let view = async |current| {
-            let list = client.read(|machine| machine.member_list().clone()).await.unwrap();
+            let list = client.read(|registry| registry.member_list().clone()).await.unwrap();
             Arc::new(View { current, list, raft: raft.clone(), is_committed: true })
         };
         let record = |name: &str| Record { id: 1, name: name.into(), version: PROTOCOL, ..Record::default() };

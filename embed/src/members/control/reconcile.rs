@@ -47,7 +47,7 @@ pub(super) async fn run(client: Client, policy: Policy, known: Vec<Record>, mut 
 async fn step(client: &Client, term: u64, policy: Policy, known: &[Record]) -> Option<()> {
     let node = &client.node;
     // A linearizable read sees everything earlier leaders committed, so no finished step is repeated.
-    let list = client.read(|machine| machine.member_list().clone()).await.ok()?;
+    let list = client.read(|registry| registry.member_list().clone()).await.ok()?;
     let status = node.status().await.ok()?;
     let raft = &status.raft;
     if list.cluster != client.cluster {

@@ -37,7 +37,7 @@ pub(super) async fn observe(client: Client, channels: Vec<watch::Sender<Option<A
     loop {
         progress.mark_unchanged();
         let Ok(status) = node.status().await else { return };
-        let Ok(list) = client.inspect(|machine| machine.member_list().clone()).await else {
+        let Ok(list) = client.inspect(|registry| registry.member_list().clone()).await else {
             sleep(RETRY).await;
             continue;
         };

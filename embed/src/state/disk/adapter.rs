@@ -33,7 +33,7 @@ impl<E: Engine> Replicate for OnDisk<E> {
     type State = E::View;
     type Event = E::Event;
     type Machine = DiskMachine<E>;
-    type Adapter = DiskAdapter;
+    type PrivateAdapter = DiskAdapter;
 }
 
 /// It exports no initial state, because every replica begins with an empty database.

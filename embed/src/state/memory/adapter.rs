@@ -26,7 +26,7 @@ impl<A: Service> Replicate for A {
     type State = A;
     type Event = <A as Service>::Event;
     type Machine = Machine<A>;
-    type Adapter = MemoryAdapter;
+    type PrivateAdapter = MemoryAdapter;
 }
 
 #[derive(Debug)]

@@ -13,7 +13,7 @@ use crate::{
         CodecError, Formats,
         codec::{self, Decoded},
         fingerprint::Fingerprint,
-        markers::STATE_HASH,
+        markers::{ON_DISK, STATE_HASH},
         stream::{BUFFER_BYTES, Stream, stream},
     },
     state::{Service, Timeline},
@@ -118,6 +118,13 @@ pub(super) fn restore<A: Service>(
     let mut stream = Stream::new(source);
     let mut input = BufReader::with_capacity(BUFFER_BYTES, &mut stream as &mut dyn Read);
     let timeline = Timeline::read(&mut input);
+    if input.fill_buf().is_ok_and(|next| next.first() == Some(&ON_DISK)) {
+        return Err(
+            "it is a state on disk, not one in memory; start the node with `start_tables` or `start_engine`"
+                .into(),
+        );
+    }
+
     let stored = read_hash(&mut input);
     let app = codec::read::<A>(&mut input);
     stream.finish()?;

@@ -94,6 +94,20 @@ async fn a_node_without_peers_needs_a_backup() {
     }
 }
 
+#[tokio::test]
+async fn a_backup_of_tables_is_refused_by_a_service_in_memory() {
+    let root = tempfile::tempdir().unwrap();
+    let [dir, restored, backup] = ["data", "restored", "backup"].map(|name| root.path().join(name));
+    let node = open::<Journal>(&dir).await.unwrap();
+    append(&node, 1).await;
+    node.backup(&backup).await.unwrap();
+    node.shutdown().await;
+
+    let start = quorate::builder(&restored).restore(&backup).start(crate::support::Counter::default());
+    let error = start.await.unwrap_err().to_string();
+    assert!(error.contains("start the node with `start_tables`"), "{error}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_state_without_its_store_joins_a_cluster_but_forms_none() {
     let (mut cluster, alone) = (cluster(3).await, tempfile::tempdir().unwrap());

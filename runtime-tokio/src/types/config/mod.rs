@@ -237,6 +237,12 @@ impl NodeConfig {
     /// # Errors
     /// Returns the first invalid field and its allowed range.
     pub fn validate(&self) -> Result<(), NodeConfigError> {
+        // Otherwise the error would blame the heartbeat interval, which the user has not set.
+        if self.heartbeat_interval.is_none() {
+            let is_long_enough = self.heartbeat_interval() >= Duration::from_millis(1);
+            time(is_long_enough, "election_timeout", self.election_timeout, "at least 5 ms")?;
+        }
+
         let mut core = Config::new(NodeId(1));
         self.apply_to(&mut core);
         // Checked below, under the name and unit that it has in this type.
