@@ -102,10 +102,10 @@ impl Driver {
     }
 
     /// Runs reads whose consistency requirement is met.
-    pub(super) fn run_reads(&mut self, reads: impl ExactSizeIterator<Item = PendingRead>) {
+    pub(super) fn run_reads(&mut self, reads: impl ExactSizeIterator<Item = Box<dyn PendingRead>>) {
         let within_budget = self.take_inline_budget(reads.len());
         for read in reads {
-            let inline = within_budget && read.inline;
+            let inline = within_budget && read.is_inline();
             self.submit_job(Job::Read(read), inline);
         }
     }

@@ -70,7 +70,7 @@ pub(crate) enum Job {
     /// Begin a checkpoint, and freeze the state there for these callers.
     Checkpoint(Vec<FreezeResponder>),
     /// Run a read, after all earlier jobs.
-    Read(PendingRead),
+    Read(Box<dyn PendingRead>),
     /// Run one step of deferred cleanup. The driver queues it, so it runs behind the work that has arrived
     /// since.
     Cleanup,
@@ -130,7 +130,7 @@ impl Worker<Job> for Applier {
     fn can_run_inline(&self, job: &Job) -> bool {
         match job {
             Job::Apply { entries, .. } => self.are_inline(entries),
-            Job::Read(read) => read.inline,
+            Job::Read(read) => read.is_inline(),
             Job::Applied(_) | Job::Start(_) | Job::Restore { .. } | Job::Checkpoint(_) | Job::Cleanup => {
                 false
             }

@@ -6,7 +6,7 @@ use quorate_core::{ReadKind, Token};
 
 use crate::request::pending::PendingRead;
 
-pub(super) type ReadBatch = Vec<PendingRead>;
+pub(super) type ReadBatch = Vec<Box<dyn PendingRead>>;
 
 /// Pending reads by token.
 pub(super) struct Reads {
@@ -36,7 +36,7 @@ impl Reads {
         self.waiting.remove(&token).or_else(|| self.at_least.remove(&token))
     }
 
-    pub(super) fn take_all(&mut self) -> impl Iterator<Item = PendingRead> {
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Box<dyn PendingRead>> {
         mem::take(&mut self.waiting)
             .into_values()
             .chain(mem::take(&mut self.at_least).into_values())

@@ -118,11 +118,11 @@ pub(crate) struct Work {
     pub(crate) cleanup_requested: bool,
     pub(crate) messages: Vec<(NodeId, Message)>,
     pub(crate) proposals: Vec<PendingProposal>,
-    pub(crate) reads: Vec<PendingRead>,
-    pub(crate) lease_reads: Vec<PendingRead>,
+    pub(crate) reads: Vec<Box<dyn PendingRead>>,
+    pub(crate) lease_reads: Vec<Box<dyn PendingRead>>,
     /// Reads by the index that must be applied first.
-    pub(crate) reads_at: BTreeMap<Index, Vec<PendingRead>>,
-    pub(crate) stale_reads: Vec<PendingRead>,
+    pub(crate) reads_at: BTreeMap<Index, Vec<Box<dyn PendingRead>>>,
+    pub(crate) stale_reads: Vec<Box<dyn PendingRead>>,
     /// A caller has abandoned a read.
     pub(crate) read_cancelled: bool,
     pub(crate) status_requests: Vec<oneshot::Sender<DriverStatus>>,
@@ -198,7 +198,7 @@ impl Inbox {
     }
 
     /// Queues a read, or refuses it if the node is stopping.
-    pub(crate) fn read(&self, read: PendingRead, consistency: Consistency) {
+    pub(crate) fn read(&self, read: Box<dyn PendingRead>, consistency: Consistency) {
         let mut state = match self.open() {
             Ok(state) => state,
             Err(refusal) => return read.refuse(refusal),

@@ -1,9 +1,8 @@
 //! Requests in flight, each with the channel back to its caller.
 
 use std::{
-    any::Any,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use quorate_core::{Index, Instant, LogId, MembershipChange, NodeId, Outcome, Snapshot};
@@ -58,106 +57,68 @@ impl Responder {
     }
 }
 
-/// A read of the state machine, which keeps its result. The caller gets it back, whether it has run or not.
-///
-/// Only [`Closure`] is compiled for each type of read. The mutex is never locked: it keeps the future of a read `Sync`.
-pub(crate) struct Query(Mutex<Box<dyn AnyClosure>>);
-
-impl Query {
-    pub(crate) fn new<F, R>(read: F) -> Self
-    where
-        F: FnOnce(&AnyMachine, &Snapshot) -> R + Send + 'static,
-        R: Send + 'static,
-    {
-        Self(Mutex::new(Box::new(Closure { read: Some(read), result: None })))
-    }
-
-    /// Returns the result of a query that has run. `R` is the type that its closure returns.
-    pub(crate) fn into_result<R: 'static>(mut self) -> R {
-        let result = self.closure().result().downcast_mut::<Option<R>>().and_then(Option::take);
-        result.expect("the caller gets its own query back, after it has run")
-    }
-
-    fn closure(&mut self) -> &mut dyn AnyClosure {
-        &mut **self.0.get_mut().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// A closure and then its result, in one allocation.
-struct Closure<F, R> {
-    read: Option<F>,
-    result: Option<R>,
-}
-
-/// [`Closure`], object-safe.
-trait AnyClosure: Send {
-    fn run(&mut self, machine: &AnyMachine, at: &Snapshot);
-    fn result(&mut self) -> &mut dyn Any;
-}
-
-impl<F, R> AnyClosure for Closure<F, R>
-where
-    F: FnOnce(&AnyMachine, &Snapshot) -> R + Send,
-    R: Send + 'static,
-{
-    fn run(&mut self, machine: &AnyMachine, at: &Snapshot) {
-        if let Some(read) = self.read.take() {
-            self.result = Some(read(machine, at));
-        }
-    }
-
-    fn result(&mut self) -> &mut dyn Any {
-        &mut self.result
-    }
+/// A queued read with its result type erased.
+pub(crate) trait PendingRead: Send {
+    /// Runs the read. `at` is the state machine's position in the log.
+    fn run(self: Box<Self>, machine: &AnyMachine, at: &Snapshot);
+    /// Returns the read to its caller without running it.
+    fn refuse(self: Box<Self>, refusal: Refusal);
+    /// Returns whether the caller has gone.
+    fn is_closed(&self) -> bool;
+    /// Returns whether the caller allows the read to run on the driver task.
+    fn is_inline(&self) -> bool;
 }
 
 /// The result of one attempt to read.
-pub(crate) enum ReadOutcome {
-    Done(Query),
-    /// The query did not run, and is returned for a retry.
-    Refused(Query, Refusal),
+pub(crate) enum ReadOutcome<F, R> {
+    Done(R),
+    /// The closure did not run, and is returned for a retry.
+    Refused(F, Refusal),
     Panicked(String),
 }
 
-/// A queued read.
-pub(crate) struct PendingRead {
-    pub(crate) query: Query,
-    pub(crate) answer: oneshot::Sender<ReadOutcome>,
+/// A [`PendingRead`] that runs a closure.
+pub(crate) struct ClosureRead<F, R> {
+    pub(crate) read: F,
+    pub(crate) answer: oneshot::Sender<ReadOutcome<F, R>>,
     /// `None` for internal reads, which do not count against `max_pending`.
     pub(crate) permit: Option<Permit>,
-    /// Whether it may run on the driver task. See [`Node::glance`](crate::Node::glance).
+    /// See [`Node::glance`](crate::Node::glance).
     pub(crate) inline: bool,
 }
 
-impl PendingRead {
-    /// Runs the read. `at` is the state machine's position in the log.
-    pub(crate) fn run(self, machine: &AnyMachine, at: &Snapshot) {
-        let Self { mut query, answer, permit, .. } = self;
+impl<F, R> PendingRead for ClosureRead<F, R>
+where
+    F: FnOnce(&AnyMachine, &Snapshot) -> R + Send,
+    R: Send,
+{
+    fn run(self: Box<Self>, machine: &AnyMachine, at: &Snapshot) {
+        let Self { read, answer, permit, .. } = *self;
         if answer.is_closed() {
             return;
         }
-
         // A read has only a shared reference, so a panic cannot corrupt the state.
-        let outcome = match catch_unwind(AssertUnwindSafe(|| query.closure().run(machine, at))) {
-            Ok(()) => ReadOutcome::Done(query),
+        let read = match catch_unwind(AssertUnwindSafe(|| read(machine, at))) {
+            Ok(result) => ReadOutcome::Done(result),
             Err(panic) => ReadOutcome::Panicked(panic_message(&*panic)),
         };
-
         // Release first, so that the caller finds room for its next read.
         drop(permit);
-        let _gone = answer.send(outcome);
+        let _gone = answer.send(read);
     }
 
-    /// Returns the read to its caller without running it.
-    pub(crate) fn refuse(self, refusal: Refusal) {
-        let Self { query, answer, permit, .. } = self;
+    fn refuse(self: Box<Self>, refusal: Refusal) {
+        let Self { read, answer, permit, .. } = *self;
         drop(permit);
-        let _gone = answer.send(ReadOutcome::Refused(query, refusal));
+        let _gone = answer.send(ReadOutcome::Refused(read, refusal));
     }
 
-    /// Returns whether the caller has gone.
-    pub(crate) fn is_closed(&self) -> bool {
+    fn is_closed(&self) -> bool {
         self.answer.is_closed()
+    }
+
+    fn is_inline(&self) -> bool {
+        self.inline
     }
 }
 

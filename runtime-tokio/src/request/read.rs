@@ -11,7 +11,7 @@ use tokio::{
 use super::{
     Shared,
     inbox::Inbox,
-    pending::{PendingRead, Query, ReadOutcome},
+    pending::{ClosureRead, ReadOutcome},
     permit::Permit,
     retry::Attempts,
 };
@@ -27,7 +27,7 @@ impl Shared {
     /// it waits until `floor` is applied.
     pub(crate) async fn read<F, R>(
         &self,
-        read: F,
+        mut read: F,
         consistency: Consistency,
         floor: Option<Index>,
         inline: bool,
@@ -36,18 +36,6 @@ impl Shared {
         F: FnOnce(&AnyMachine, &Snapshot) -> R + Send + 'static,
         R: Send + 'static,
     {
-        let query = self.run_query(Query::new(read), consistency, floor, inline).await?;
-        Ok(query.into_result())
-    }
-
-    /// The part of [`Shared::read`] that does not depend on the closure.
-    async fn run_query(
-        &self,
-        mut query: Query,
-        consistency: Consistency,
-        floor: Option<Index>,
-        inline: bool,
-    ) -> Result<Query, ReadError> {
         let is_stale = consistency == Consistency::Stale;
         let consistency = floor.map_or(consistency, |floor| with_floor(consistency, floor));
 
@@ -66,19 +54,20 @@ impl Shared {
             // closed when it hears of the cancellation.
             let mut cancel = CancelOnDrop((consistency != Consistency::Stale).then_some(&self.inbox));
             let (answer, outcome) = oneshot::channel();
-            self.inbox.read(PendingRead { query, answer, permit: Some(permit), inline }, consistency);
+            self.inbox
+                .read(Box::new(ClosureRead { read, answer, permit: Some(permit), inline }), consistency);
             let outcome = timeout_at(attempts.deadline, outcome).await;
             if outcome.is_ok() {
                 cancel.0 = None;
             }
             let refusal = match outcome {
-                Ok(Ok(ReadOutcome::Done(query))) => {
+                Ok(Ok(ReadOutcome::Done(result))) => {
                     self.meter.read_completed(begun.elapsed());
-                    return Ok(query);
+                    return Ok(result);
                 }
                 Ok(Ok(ReadOutcome::Panicked(message))) => return Err(ReadError::Panicked { message }),
                 Ok(Ok(ReadOutcome::Refused(unread, refusal))) => {
-                    query = unread;
+                    read = unread;
                     refusal
                 }
                 Ok(Err(_dropped)) => return Err(ReadError::Stopped(self.why())),
@@ -131,12 +120,12 @@ impl Shared {
         F: FnOnce(&AnyMachine, &Snapshot) -> R + Send + 'static,
         R: Send + 'static,
     {
-        let query = Query::new(read);
         let (answer, outcome) = oneshot::channel();
-        self.inbox.read(PendingRead { query, answer, permit: None, inline: false }, Consistency::Stale);
+        self.inbox
+            .read(Box::new(ClosureRead { read, answer, permit: None, inline: false }), Consistency::Stale);
         let waited = self.request_timeout.saturating_mul(factor);
         match time::timeout(waited, outcome).await {
-            Ok(Ok(ReadOutcome::Done(query))) => Ok(query.into_result()),
+            Ok(Ok(ReadOutcome::Done(result))) => Ok(result),
             Ok(Ok(ReadOutcome::Panicked(message))) => Err(ReadError::Panicked { message }),
             Ok(Ok(ReadOutcome::Refused(..)) | Err(_)) => Err(ReadError::Stopped(self.why())),
             Err(_elapsed) => Err(ReadError::Behind { waited }),

@@ -1,6 +1,12 @@
 //! Concurrency tests of the inbox, under shuttle.
 
-use std::{future::poll_fn, sync::Arc};
+use std::{
+    future::poll_fn,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
 
 use quorate_core::Snapshot;
 use shuttle::{
@@ -12,7 +18,7 @@ use shuttle::{
 use super::*;
 use crate::{
     exec::races::check,
-    request::pending::{AdminOp, Query, ReadOutcome},
+    request::pending::AdminOp,
     telemetry::trace::Stages,
     types::{machine::AnyMachine, testing::Nothing},
 };
@@ -26,12 +32,51 @@ fn inbox(pending: usize) -> Shared {
     Arc::new(Inbox::new(Limits { pending, proposal_bytes: 1 << 20, message_bytes: 1 << 20 }))
 }
 
-/// Queues a read, and returns the channel for its outcome.
-fn read(inbox: &Inbox, consistency: Consistency) -> oneshot::Receiver<ReadOutcome> {
-    let (answer, outcome) = oneshot::channel();
-    let query = Query::new(|_: &AnyMachine, _: &Snapshot| ());
-    inbox.read(PendingRead { query, answer, permit: None, inline: false }, consistency);
-    outcome
+/// Counts read outcomes.
+#[derive(Clone, Default)]
+struct Reads {
+    run: Arc<AtomicUsize>,
+    refused: Arc<AtomicUsize>,
+    dropped: Arc<AtomicUsize>,
+}
+
+struct Read {
+    reads: Reads,
+    ended: bool,
+}
+
+impl Read {
+    fn new(reads: &Reads) -> Box<Self> {
+        Box::new(Self { reads: reads.clone(), ended: false })
+    }
+}
+
+impl PendingRead for Read {
+    fn run(mut self: Box<Self>, _: &AnyMachine, _: &Snapshot) {
+        self.ended = true;
+        self.reads.run.fetch_add(1, Relaxed);
+    }
+
+    fn refuse(mut self: Box<Self>, _: Refusal) {
+        self.ended = true;
+        self.reads.refused.fetch_add(1, Relaxed);
+    }
+
+    fn is_closed(&self) -> bool {
+        false
+    }
+
+    fn is_inline(&self) -> bool {
+        false
+    }
+}
+
+impl Drop for Read {
+    fn drop(&mut self) {
+        if !self.ended {
+            self.reads.dropped.fetch_add(1, Relaxed);
+        }
+    }
 }
 
 /// Waits for work and drains it.
@@ -66,8 +111,8 @@ fn every_kind_of_work_wakes_the_driver() {
                 let answer = Responder::new(oneshot::channel().0, Stages::none());
                 assert_eq!(inbox.propose(Bytes::new(), answer), Ok(()));
             },
-            |inbox| drop(read(inbox, Consistency::Linearizable)),
-            |inbox| drop(read(inbox, Consistency::AtLeast(Index(1)))),
+            |inbox| inbox.read(Read::new(&Reads::default()), Consistency::Linearizable),
+            |inbox| inbox.read(Read::new(&Reads::default()), Consistency::AtLeast(Index(1))),
             |inbox| assert_eq!(inbox.request_status(oneshot::channel().0), Ok(())),
             |inbox| {
                 let request = AdminRequest { op: AdminOp::Campaign, answer: oneshot::channel().0 };
@@ -157,18 +202,19 @@ fn drive(inbox: &Inbox, times: usize) -> usize {
 #[test]
 fn each_request_is_resolved_once_during_close() {
     check(|| {
-        let inbox = inbox(99);
+        let (inbox, reads) = (inbox(99), Reads::default());
         let driver = inbox.clone();
         // The driver ends by itself, as on a failure, or earlier on request.
         let by_itself = thread_rng().r#gen();
         let times = if by_itself { thread_rng().gen_range(0..3) } else { usize::MAX };
         let driver = thread::spawn(move || drive(&driver, times));
         let sending = |_| {
-            let inbox = inbox.clone();
+            let (inbox, reads) = (inbox.clone(), reads.clone());
             thread::spawn(move || {
                 let mut outcomes = Vec::new();
                 for _ in 0..2 {
-                    outcomes.push((read(&inbox, Consistency::Linearizable), propose(&inbox)));
+                    inbox.read(Read::new(&reads), Consistency::Linearizable);
+                    outcomes.push(propose(&inbox));
                 }
                 outcomes
             })
@@ -179,19 +225,13 @@ fn each_request_is_resolved_once_during_close() {
             assert_eq!(propose(&inbox), Err(Refusal::Stopped(stopped())), "no requests from now on");
         }
         let answered = driver.join().unwrap();
-        let (reads, outcomes): (Vec<_>, Vec<_>) =
-            sending.into_iter().flat_map(|thread| thread.join().unwrap()).unzip();
+        let outcomes: Vec<_> = sending.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
         let (done, refused): (Vec<_>, Vec<_>) = outcomes.into_iter().partition(Result::is_ok);
         assert_eq!(done.len(), answered);
         assert!(refused.iter().all(|outcome| *outcome == Err(Refusal::Stopped(stopped()))));
-        assert_eq!(reads.len(), 2 * SENDERS);
-        for mut read in reads {
-            let outcome = read.try_recv();
-            assert!(
-                matches!(outcome, Ok(ReadOutcome::Done(_) | ReadOutcome::Refused(..))),
-                "a read was dropped"
-            );
-        }
+        let [run, refused, dropped] =
+            [&reads.run, &reads.refused, &reads.dropped].map(|count| count.load(Relaxed));
+        assert_eq!((run + refused, dropped), (2 * SENDERS, 0));
         assert!(!inbox.receive(NodeId(2), Message { term: quorate_core::Term(1), body: Body::TimeoutNow }));
         assert!(inbox.lock().work.is_empty_but_for(Hold::default()), "nothing is kept");
     });
