@@ -21,7 +21,6 @@ pub struct Hooks {
 
 impl Hooks {
     /// Shows every step of the node's state to `observer`.
-    #[cfg(feature = "virtual-time")]
     pub fn observe<S: Replicate>(&mut self, observer: Arc<dyn Observer<S>>) {
         self.observer = Some(Arc::new(observer));
     }

@@ -254,7 +254,6 @@ impl Builder {
     }
 
     /// Changes what the simulator replaces and watches. Not a stable interface.
-    #[cfg(feature = "virtual-time")]
     #[doc(hidden)]
     pub fn hooks(mut self, change: impl FnOnce(&mut Hooks)) -> Self {
         change(&mut self.hooks);
