@@ -1,4 +1,4 @@
-//! What surrounds a node: its network, directories and clock, backup files, and whoever asks for its health.
+//! A node's environment: its network, directories, clock, backup files and health handle.
 //!
 //! | Module | Job |
 //! | --- | --- |
