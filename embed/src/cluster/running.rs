@@ -149,7 +149,8 @@ impl AnyMember {
     }
 
     pub(crate) async fn until_ready(&self) -> Result<(), Stopped> {
-        let (mut views, id) = (self.views.clone(), self.raft().id());
+        let mut views = self.views.clone();
+        let id = self.raft().id();
         let own = self.presence.settings.record(id.0);
         loop {
             let ready = views
@@ -193,16 +194,21 @@ fn has_joined(membership: &Membership, id: NodeId) -> bool {
 
 /// Makes the controllers store the members in the node file, and dial only those that this node may contact.
 fn keep_addresses(options: &mut Options, presence: &Arc<Presence>) {
-    let (saver, filter, saved) = (presence.clone(), presence.clone(), Arc::new(Notify::new()));
+    let saved = Arc::new(Notify::new());
     if presence.lock().has_moved {
         // The members from before the move must be recorded before the list shows the move.
         let saved = saved.clone();
         options.publish_after = Some(Box::pin(async move { saved.notified().await }));
     }
+
+    let saver = presence.clone();
     options.save = Some(Arc::new(move |members| {
-        let (presence, saved) = (saver.clone(), saved.clone());
+        let presence = saver.clone();
+        let saved = saved.clone();
         Box::pin(async move { presence.remember(members).await.map(|()| saved.notify_one()) })
     }));
+
+    let filter = presence.clone();
     options.may_dial = Some(Arc::new(move |id, url| {
         Address::parse(url).is_ok_and(|address| filter.may_contact(id, &address))
     }));

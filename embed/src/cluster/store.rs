@@ -58,7 +58,8 @@ impl Loss {
 
 /// Opens the store, after creating it if the node file says so.
 pub(super) async fn open(presence: &Presence) -> Result<Found> {
-    let (disk, state) = (&presence.environment.disk, presence.state());
+    let disk = &presence.environment.disk;
+    let state = presence.state();
     let failed = |error: storage::Error| {
         Loss::in_store(&error)
             .map(Found::Lost)

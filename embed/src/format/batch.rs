@@ -56,7 +56,8 @@ pub(crate) const fn capacity(batch_bytes: usize, part_bytes: usize) -> usize {
 
 /// Splits a batch. Returns `None` if `bytes` is not a complete batch.
 pub(crate) fn split(bytes: &[u8]) -> Option<Vec<&[u8]>> {
-    let (mut rest, mut parts) = (bytes.strip_prefix(&[BATCH])?, Vec::new());
+    let mut rest = bytes.strip_prefix(&[BATCH])?;
+    let mut parts = Vec::new();
     while !rest.is_empty() {
         let length = rest.try_get_u32_le().ok()?;
         parts.push(rest.split_off(..length as usize)?);

@@ -64,7 +64,8 @@ impl EntrySender {
         join: impl Fn(&[Call], ConfirmedTime) -> Bytes,
     ) -> Option<Result<Bytes>> {
         let timeout = self.timeout;
-        let (mut pause, mut last) = (PAUSES.0, None::<String>);
+        let mut pause = PAUSES.0;
+        let mut last: Option<String> = None;
         loop {
             let leader_changed = self.raft.leader_changed();
             let has_leader = self.raft.leadership().borrow().leader.is_some();

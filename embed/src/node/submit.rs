@@ -35,9 +35,14 @@ const YIELDS: usize = 4;
 
 /// Returns the bytes that a log entry adds to a command.
 pub(crate) fn entry_overhead() -> usize {
-    let (session, command) = (SessionId(0), Bytes::new());
-    ENTRY_HEADER
-        + Bytes::from(sessions::Command::Apply { session, seq: 0, acknowledged: 0, time: 0, command }).len()
+    let empty = sessions::Command::Apply {
+        session: SessionId(0),
+        seq: 0,
+        acknowledged: 0,
+        time: 0,
+        command: Bytes::new(),
+    };
+    ENTRY_HEADER + Bytes::from(empty).len()
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -86,7 +91,8 @@ impl Submitter {
     }
 
     pub(super) fn check_size(&self, command: &Bytes) -> Result<()> {
-        let (bytes, limit) = (command.len(), self.limits().command_bytes);
+        let bytes = command.len();
+        let limit = self.limits().command_bytes;
         if bytes > limit {
             return Err(Error::Refused(format!(
                 "a command of {bytes} bytes is too big: the limit is {limit}; see `Builder::max_command_bytes`"

@@ -117,9 +117,10 @@ impl<S: StateMachine> Builder<S> {
     /// Modifies the Raft configuration directly. The node's identity comes from [`Node::builder`] or
     /// [`Host::group`].
     pub fn config(mut self, change: impl FnOnce(&mut Config)) -> Self {
-        let (id, group) = (self.settings.config.id, self.settings.config.group);
+        let Config { id, group, .. } = self.settings.config;
         change(&mut self.settings.config);
-        (self.settings.config.id, self.settings.config.group) = (id, group);
+        self.settings.config.id = id;
+        self.settings.config.group = group;
         self
     }
 

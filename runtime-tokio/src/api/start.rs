@@ -140,15 +140,21 @@ impl Settings {
         machine: AnyMachine,
         alive: Alive,
     ) -> Result<(Arc<Shared>, Driver), StartError> {
-        let (id, group) = (host.id(), self.config.group);
+        let id = host.id();
+        let group = self.config.group;
         let slot = GroupSlot::take(&host.shared, group).map_err(|why| match why {
             SlotError::Taken => StartError::AlreadyOpen(group),
             SlotError::Closed => StartError::HostClosed,
         })?;
         let queues = host.shared.queues().ok_or(StartError::HostClosed)?;
-        let (requests, feeds) = (self.request_timeout, self.feed_bytes);
-        let shared =
-            Shared::new(group, self.limits(), host.shared.clone(), requests, feeds, machine.decode_reply);
+        let shared = Shared::new(
+            group,
+            self.limits(),
+            host.shared.clone(),
+            self.request_timeout,
+            self.feed_bytes,
+            machine.decode_reply,
+        );
         if let Some(stamp) = self.stamp {
             shared.stamp.get_or_init(|| stamp);
         }
@@ -201,7 +207,9 @@ impl Settings {
         if let Some(every) = self.compare_state_every {
             let restored = recovered.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.last.index);
             let origin = Origin { incarnation: recovered.incarnation, restored };
-            let (host, meter, found) = (host.shared.clone(), shared.meter.clone(), shared.findings.clone());
+            let host = host.shared.clone();
+            let meter = shared.meter.clone();
+            let found = shared.findings.clone();
             let members = at.membership.members();
             let detector =
                 DivergenceDetector::new(group, Stride::new(every), origin, members, host, meter, found);

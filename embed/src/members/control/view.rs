@@ -33,7 +33,8 @@ pub(crate) type Views = watch::Receiver<Option<Arc<View>>>;
 pub(super) async fn observe(client: Client, channels: Vec<watch::Sender<Option<Arc<View>>>>) {
     let node = &client.node;
     let mut progress = node.progress();
-    let (mut current, mut until_current) = (false, pin!(until_current(node)));
+    let mut current = false;
+    let mut until_current = pin!(until_current(node));
     loop {
         progress.mark_unchanged();
         let Ok(status) = node.status().await else { return };

@@ -120,7 +120,8 @@ impl<E: Engine> StateMachine for DiskMachine<E> {
         at: LogId,
         data: Vec<u8>,
     ) -> Result<Option<PendingCheckpoint>, StateError> {
-        let (dir, lock) = (self.opened.dir.clone(), self.opened.lock.clone());
+        let dir = self.opened.dir.clone();
+        let lock = self.opened.lock.clone();
         let data = dir.encode(at, &self.executor.timeline, data)?;
         let finish = self.opened.engine.checkpoint(data).map_err(|error| dir.fail(&error))?;
         self.is_dirty = false;
