@@ -1,7 +1,7 @@
 //! Runs real `quorate serve` processes in separate network namespaces on one machine, injects faults, and
 //! checks the history that their clients observe.
 //!
-//! - [`sandbox`]: private namespaces that disappear when the program exits.
+//! - `sandbox`: private namespaces that disappear when the program exits.
 //! - `net`: the network between the hosts, with faults per link and direction.
 //! - `cluster` and `faults`: the processes, and the faults injected into them and the network.
 //! - `load`, `history` and `judge`: the clients, their history and its consistency checks.
