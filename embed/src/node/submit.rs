@@ -111,7 +111,7 @@ impl Submitter {
         replied.await.unwrap_or_else(|_| Err(abandoned()))
     }
 
-    /// Submits a command as an entry of its own. BoxedFuture, so that the future of a batched command stays small.
+    /// Submits a command as an entry of its own. Boxed, so that the future of a batched command stays small.
     pub(super) fn submit_alone(&self, command: Bytes, deadline: Instant) -> BoxedFuture<'_, Result<Bytes>> {
         Box::pin(self.submit_entry(command, deadline, EnvelopeWriter::seal))
     }
