@@ -7,6 +7,12 @@
 //! Practice* (2014, "dissertation" or "diss."). Files and functions follow their terminology, each rule cites
 //! its section, and each deviation is marked `Differs from the paper:` with the reason.
 //!
+//! # Where to start
+//!
+//! To run a node in your own event loop, use [`driver::Driver`]. It owns a [`Raft`], follows the contract below, and adds
+//! the rules that Raft needs in practice, such as those against a node that lost its disk. The repository's
+//! `docs/event-loop.md` is its guide. On tokio, use the `quorate` crate or `quorate-runtime-tokio`.
+//!
 //! # The contract
 //!
 //! A *driver* is the code that owns a [`Raft`], feeds it [`Input`]s and performs its [`Action`]s:
@@ -36,11 +42,6 @@
 //!
 //! Comments that cite "contract rule N" refer to the full, numbered contract in the repository's
 //! `docs/architecture.md`.
-//!
-//! The module [`driver`] has the rules that need a driver's knowledge, such as those against a node that lost its disk.
-//!
-//! `examples/plain_thread.rs` is a minimal driver built on threads and channels, and the repository's
-//! `docs/event-loop.md` describes a complete one. The `quorate-runtime-tokio` crate is a production driver.
 //!
 //! # From the paper to the files
 //!

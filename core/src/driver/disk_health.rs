@@ -36,12 +36,14 @@ impl DiskHealth {
     }
 
     /// Records that a write was sent to the store.
+    #[inline]
     pub fn sent(&mut self, seq: WriteSeq, now: Instant) {
         self.sent = seq;
         self.since.get_or_insert(now);
     }
 
     /// Records that all writes up to `seq` are durable. Returns the wait in µs, if writes were outstanding.
+    #[inline]
     pub fn persisted(&mut self, seq: WriteSeq, now: Instant) -> Option<u64> {
         self.response = Response::None;
         let before = core::mem::replace(&mut self.since, (seq < self.sent).then_some(now));

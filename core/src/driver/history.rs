@@ -5,6 +5,7 @@
 //! lost state.
 
 use alloc::{collections::BTreeMap, format, vec::Vec};
+use core::time::Duration;
 
 use prost::Message as _;
 
@@ -13,6 +14,9 @@ use crate::{NodeId, StateError, Store};
 
 /// How many runs a store remembers. For older runs only the store's identity is compared.
 const MAX_RUNS: usize = 256;
+
+/// A [checkpoint](History::checkpoint) follows a commit after this delay. An idle node takes none.
+pub const CHECKPOINT_DELAY: Duration = Duration::from_secs(5);
 
 /// A position in one store's history.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -24,7 +28,7 @@ pub struct Position {
     #[prost(uint64, tag = "2")]
     number: u64,
     #[prost(fixed64, tag = "3")]
-    run: u64,
+    pub(super) run: u64,
     /// Advances during a run, which exposes a copy that was taken while the node was running.
     #[prost(uint64, tag = "4")]
     checkpoint: u64,
@@ -85,9 +89,12 @@ pub struct History {
     origin: Option<Origin>,
     /// Whether this node has seen an entry commit, which means that a quorum shares its origin.
     #[prost(bool, tag = "4")]
-    confirmed: bool,
+    pub(super) confirmed: bool,
     #[prost(message, optional, tag = "5")]
     fence: Option<Fence>,
+    /// The voters with which the cluster was created, if known. Only a [`Driver`](super::Driver) records them.
+    #[prost(uint64, repeated, tag = "6")]
+    pub(super) founders: Vec<u64>,
 }
 
 impl History {
@@ -165,6 +172,18 @@ impl History {
     #[must_use]
     pub fn peers(&self) -> Vec<NodeId> {
         self.peers.keys().copied().map(NodeId).collect()
+    }
+
+    /// Returns the last position that was seen of `peer`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn seen(&self, peer: NodeId) -> Option<Position> {
+        self.peers.get(&peer.0).copied()
+    }
+
+    /// Returns whether `run` is one of the runs that this history remembers of its own store.
+    pub(super) fn has_run(&self, run: u64) -> bool {
+        self.runs.iter().any(|own| own.run == run)
     }
 
     /// Returns the part of the history that `peer` checks.
@@ -336,9 +355,11 @@ mod tests {
             origin: Some(Origin { group: 7, fingerprint: 8 }),
             confirmed: true,
             fence: Some(Fence { witness: 9, origin: true, incomplete_leader: false }),
+            founders: vec![10, 11],
         };
         let bytes = b"\x0a\x16\x09\x01\0\0\0\0\0\0\0\x10\x02\x19\x03\0\0\0\0\0\0\0\x20\x04\
-            \x12\x06\x08\x05\x12\x02\x10\x06\x1a\x0b\x08\x07\x11\x08\0\0\0\0\0\0\0\x20\x01\x2a\x04\x08\x09\x10\x01";
+            \x12\x06\x08\x05\x12\x02\x10\x06\x1a\x0b\x08\x07\x11\x08\0\0\0\0\0\0\0\x20\x01\x2a\x04\x08\x09\x10\x01\
+            \x32\x02\x0a\x0b";
         assert_eq!(history.encode_to_vec(), bytes);
     }
 }

@@ -41,6 +41,11 @@ impl Regressions {
         }
     }
 
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn due(&self) -> Option<Instant> {
         self.0.values().filter_map(|suspect| suspect.due).min()
     }

@@ -60,6 +60,21 @@ impl Screen {
         })
     }
 
+    /// Returns whether [`Screen::filter`] would certainly just pass `message` on. This covers a healthy cluster's traffic.
+    #[inline(always)]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "any other message takes the full check")]
+    pub(super) fn is_routine(&self, raft: &Raft, message: &Message) -> bool {
+        let is_routine = self.vote_gate.is_none()
+            && match message.body {
+                Body::Append { prev, .. } => prev == raft.last(),
+                Body::Commit { commit } | Body::Heartbeat { commit, .. } => commit <= raft.last().index,
+                Body::Appended { .. } | Body::HeartbeatReply { .. } => self.regressions.is_empty(),
+                _ => false,
+            };
+        debug_assert!(!is_routine || raft.detect_loss(message, self.commit_hint.index()).is_none());
+        is_routine
+    }
+
     /// Raises the commit hint, and returns whether it has changed.
     ///
     /// Call this only when no action is pending, so that a hint never reaches the store ahead of the term in which it
@@ -86,6 +101,12 @@ impl Screen {
     pub fn take_regression(&mut self, raft: &Raft, now: Instant) -> Option<(StateMismatch, NodeId, Index)> {
         let (peer, missing) = self.regressions.take_due(now)?;
         Some((StateMismatch::Lost { node: peer, witness: raft.id() }, peer, missing))
+    }
+
+    /// Lets a joining node vote on its own judgement. For the simulator, which knows that no state was lost.
+    #[doc(hidden)]
+    pub fn remove_vote_gate(&mut self) {
+        self.vote_gate = None;
     }
 
     /// Returns when [`Screen::take_due_hint`] or [`Screen::take_regression`] may next have a result.

@@ -14,6 +14,7 @@ mod chaos;
 mod checkpoint;
 mod cluster;
 mod disk;
+mod driver;
 mod features;
 mod hostile;
 mod proto;

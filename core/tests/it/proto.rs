@@ -7,14 +7,14 @@ use proptest::prelude::*;
 use prost_reflect::{DescriptorPool, DynamicMessage, ReflectMessage, prost::Message as _};
 use quorate_core::{Membership, MembershipParts, NodeId, wire};
 
-fn descriptors() -> DescriptorPool {
+pub(crate) fn descriptors() -> DescriptorPool {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/proto");
     let files = protox::compile([format!("{root}/quorate.proto")], [root]).unwrap();
     DescriptorPool::from_file_descriptor_set(files).unwrap()
 }
 
 /// Reads bytes as the file says, finds nothing that it doesn't name, and writes them back the same.
-fn read(pool: &DescriptorPool, name: &str, bytes: &[u8]) -> DynamicMessage {
+pub(crate) fn read(pool: &DescriptorPool, name: &str, bytes: &[u8]) -> DynamicMessage {
     let descriptor = pool.get_message_by_name(name).unwrap();
     let read = DynamicMessage::decode(descriptor, bytes).unwrap();
     assert_all_known(&read);

@@ -1,0 +1,208 @@
+//! [`Applier`]: runs a [`Driver`](super::Driver)'s jobs on a [`StateMachine`].
+
+use alloc::{boxed::Box, format, vec::Vec};
+
+use super::{
+    Error, Input,
+    error::chain,
+    io::JobResult,
+    machine::{RestoreCheck, apply_entry, check_restore, resume_point, serialize},
+    snapshot_job::{FrozenState, Reader},
+};
+use crate::{Apply, GroupId, Index, Recovered, Run, Snapshot, Snapshots, StateError, StateMachine, Token};
+
+/// Work for the state machine: committed entries, a snapshot to take or restore, or cleanup.
+#[derive(Debug)]
+#[must_use = "the node applies nothing more until this job has run"]
+pub struct ApplyJob(#[doc(hidden)] pub MachineWork);
+
+/// The contents of an [`ApplyJob`].
+#[derive(Debug)]
+pub enum MachineWork {
+    /// Apply committed entries.
+    Apply(Apply),
+    /// Replace the state with a leader's snapshot, which the store should have opened.
+    Restore(Box<Snapshot>, Option<Reader>),
+    /// Freeze the state for a snapshot.
+    Freeze,
+    /// Run one step of deferred cleanup.
+    Tidy,
+}
+
+/// The results that are not mere progress.
+#[derive(Debug)]
+pub(super) enum MachineResult {
+    Frozen(FrozenState),
+    /// The state machine cannot freeze its state just now.
+    Postponed,
+    /// It takes no snapshots.
+    Unsupported,
+}
+
+/// Owns a state machine, and makes every call that [`StateMachine`] requires of a driver.
+///
+/// [`Driver::open`](super::Driver::open) creates it. Keep it on the event loop's thread if all commands are fast, and
+/// otherwise move it to a thread of its own.
+#[derive(Debug)]
+pub struct Applier<M> {
+    machine: M,
+    /// The last entry that the state includes, and the membership at that entry.
+    at: Snapshot,
+    run: u64,
+    /// The state may be incomplete, so nothing more is applied to it.
+    has_failed: bool,
+}
+
+impl<M: StateMachine> Applier<M> {
+    /// Brings a new state machine to a position from which the log continues.
+    pub(super) fn start(
+        mut machine: M,
+        run: u64,
+        recovered: &Recovered,
+        snapshot: Option<Reader>,
+    ) -> Result<Self, StateError> {
+        let applied = machine.applied();
+        let resumed = resume_point(recovered, applied).map_err(|last| {
+            format!(
+                "it has applied up to {applied}, which is not in the log (that ends at {last}). Check that both belong \
+                 to this node; if the log was lost, keep the data and replace the node under a new id"
+            )
+        })?;
+
+        let at = match resumed {
+            Some(at) => at,
+            None => restore_local(&mut machine, recovered, snapshot)?,
+        };
+        Ok(Self { machine, at, run, has_failed: false })
+    }
+
+    /// Does the work, and passes `reply` the result of each command that was proposed on this node. Pass the returned
+    /// input to [`Driver::step`](super::Driver::step), also if the state machine has failed.
+    pub fn run(&mut self, job: ApplyJob, reply: impl FnMut(Token, M::Reply)) -> Input {
+        let result = self.perform(job.0, reply).unwrap_or_else(|error| {
+            self.has_failed = true;
+            JobResult::Failed(Box::new(Error::StateMachine(error)))
+        });
+        result.into_input(self.run)
+    }
+
+    /// Returns the state machine, for reads.
+    pub const fn machine(&self) -> &M {
+        &self.machine
+    }
+
+    /// Returns the last entry that the state includes.
+    pub const fn applied(&self) -> Index {
+        self.at.last.index
+    }
+
+    fn perform(
+        &mut self,
+        work: MachineWork,
+        reply: impl FnMut(Token, M::Reply),
+    ) -> Result<JobResult, StateError> {
+        if self.has_failed {
+            return Err("an earlier job has failed".into());
+        }
+
+        match work {
+            MachineWork::Apply(apply) => self.apply(&apply, reply)?,
+            MachineWork::Restore(snapshot, reader) => {
+                restore(&mut self.machine, &snapshot, reader)?;
+                self.at = *snapshot;
+            }
+            MachineWork::Freeze => return Ok(JobResult::Machine(Box::new(self.freeze()?))),
+            MachineWork::Tidy if self.machine.is_tidy() => {}
+            MachineWork::Tidy => self.machine.tidy(),
+        }
+        Ok(JobResult::Applied { up_to: self.applied(), is_tidy: self.machine.is_tidy() })
+    }
+
+    fn apply(&mut self, apply: &Apply, mut reply: impl FnMut(Token, M::Reply)) -> Result<(), StateError> {
+        let next = self.applied().next();
+        if let Some(first) = apply.entries.first().map(Run::first).filter(|first| *first != next) {
+            let why = format!(
+                "it was given entry {first} instead of {next}; run each `ApplyJob` once, and in order"
+            );
+            return Err(why.into());
+        }
+
+        let indexes = |first: Index| (first.0..).map(Index);
+        let mut proposed =
+            apply.done.iter().flat_map(|done| indexes(done.first).zip(done.tokens.iter())).peekable();
+        for entry in apply.entries.iter().flat_map(Run::entries) {
+            let token = proposed.next_if(|(index, _)| *index == entry.id.index).map(|(_, token)| token);
+            let result = apply_entry(&mut self.machine, &entry, &mut self.at.membership, token.is_some())
+                .map_err(|error| format!("cannot apply entry {}: {}", entry.id, chain(&*error)))?;
+            self.at.last = entry.id;
+
+            if let Some((token, result)) = token.zip(result) {
+                reply(token, result);
+            }
+        }
+        self.machine.flush()
+    }
+
+    fn freeze(&mut self) -> Result<MachineResult, StateError> {
+        // A state machine with checkpoints can freeze only the state of one.
+        if self.machine.checkpoint_data().is_some() {
+            let Some(checkpoint) = self.machine.begin_checkpoint(self.at.last, Vec::new())? else {
+                return Ok(MachineResult::Postponed);
+            };
+            checkpoint()?;
+        }
+
+        let frozen = self.machine.freeze().map(|frozen| FrozenState { at: self.at.clone(), frozen });
+        Ok(frozen.map_or(MachineResult::Unsupported, MachineResult::Frozen))
+    }
+}
+
+/// Opens the snapshot that a store has recovered.
+pub(super) fn open_local(
+    snapshots: &impl Snapshots,
+    group: GroupId,
+    recovered: &Recovered,
+) -> Result<Option<Reader>, Error> {
+    let Some(snapshot) = &recovered.snapshot else { return Ok(None) };
+    Ok(snapshots.open(group, snapshot.last).map_err(Error::store)?.map(Reader::new))
+}
+
+/// Restores a state machine that has nothing of its own, and returns its position.
+fn restore_local<M: StateMachine>(
+    machine: &mut M,
+    recovered: &Recovered,
+    reader: Option<Reader>,
+) -> Result<Snapshot, StateError> {
+    if let Some(snapshot) = &recovered.snapshot {
+        restore(machine, snapshot, reader)?;
+        return Ok(snapshot.clone());
+    }
+
+    if machine.checkpoint_data().is_none()
+        && let RestoreCheck::Unsupported(why) = check_restore(machine, serialize, M::restore)?
+    {
+        let why = chain(&*why);
+        return Err(format!(
+            "it takes snapshots, but cannot restore them ({why}); implement or fix `restore`"
+        )
+        .into());
+    }
+    Ok(Snapshot { last: recovered.base, membership: recovered.base_membership.clone() })
+}
+
+fn restore(
+    machine: &mut impl StateMachine,
+    snapshot: &Snapshot,
+    reader: Option<Reader>,
+) -> Result<(), StateError> {
+    let failed = |why: &str| format!("cannot restore the snapshot at {}: {why}", snapshot.last);
+
+    let mut reader = reader.ok_or_else(|| failed("the store does not have it"))?;
+    if reader.info().is_marker() {
+        return Err(
+            failed("it only refers to the state machine's own storage, which lacks that entry").into()
+        );
+    }
+    machine.restore(&mut reader).map_err(|error| failed(&chain(&*error)))?;
+    machine.flush()
+}

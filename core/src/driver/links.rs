@@ -1,0 +1,397 @@
+//! The greetings that must precede any Raft traffic between two nodes (decision 34).
+//!
+//! A *link* joins this run to one run of a peer. It is up once each node has checked the other's [`History`] and has
+//! durably recorded the other's position. Packets name both runs, so the rule does not depend on connections.
+//!
+//! ```text
+//! A                                       B
+//! │── greeting, needs a reply ───────────►│ admits A, and stores that
+//! │◄─────────── greeting, needs a reply ──│
+//! │ admits B, and stores that: up         │
+//! │── greeting ──────────────────────────►│ up
+//! ```
+
+use alloc::{
+    boxed::Box,
+    format,
+    string::{String, ToString as _},
+    vec::Vec,
+};
+
+use super::{
+    History, Options, StateMismatch, Warning,
+    history::CHECKPOINT_DELAY,
+    micros,
+    packet::{Control, Greeting, LinkId, Packet, Payload},
+};
+use crate::{GroupId, Index, Instant, Membership, NodeId, Recovered};
+use core::mem::take;
+
+/// How many links are kept. Beyond that, those that are down and lead to no member are dropped.
+const MAX_LINKS: usize = 1024;
+
+/// The first pause between unanswered greetings is this fraction of the heartbeat interval. It doubles up to the whole.
+const FIRST_PAUSE_DIVISOR: u64 = 32;
+
+/// This node's links to its peers, and the history behind them.
+#[derive(Debug)]
+pub(super) struct Links {
+    id: NodeId,
+    run: u64,
+    cluster: String,
+    group: GroupId,
+    /// The longest pause between unanswered greetings, in µs.
+    max_pause: u64,
+    links: Vec<Link>,
+    /// The links that are up. Every packet is looked up here.
+    up: Vec<(NodeId, LinkId)>,
+    /// What is durable. Greetings reveal only this, so that a crash never looks like a loss.
+    stored: History,
+    /// What the store is writing.
+    storing: Option<History>,
+    /// What is durable, with all later changes.
+    current: History,
+    /// `current` has a change that the store has not been given.
+    is_changed: bool,
+    checkpoint_at: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+struct Link {
+    peer: NodeId,
+    /// The peer's run, while the link is up.
+    up: Option<u64>,
+    /// The history of the last greeting that was admitted. Its position is the peer's current run.
+    theirs: History,
+    /// That run has recorded ours, and has said so since the last connection was lost.
+    knows_us: bool,
+    is_member: bool,
+    /// A packet was dropped because the link is down.
+    is_wanted: bool,
+    /// A greeting is due as soon as the peer's run is durable.
+    owes_greeting: bool,
+    /// The earliest time of the next greeting that asks for a reply, and the pause before it.
+    not_before: Instant,
+    pause: u64,
+    /// Whether the link was up when [`Links::poll`] last reported on it.
+    reported: Option<bool>,
+    /// The last refusal that was reported, because a refused peer keeps greeting.
+    refusal: Option<String>,
+}
+
+/// What [`Links::poll`] asks for.
+pub(super) enum LinkEvent {
+    Greet { to: NodeId, packet: Packet },
+    Up(NodeId),
+    Down(NodeId),
+}
+
+/// Why a greeting was not admitted.
+pub(super) enum Refusal {
+    /// This node is at fault, and its history is now fenced.
+    Fenced(StateMismatch),
+    /// The peer is at fault.
+    Peer {
+        /// This node's greeting, from which the peer learns why.
+        reply: Option<Packet>,
+        /// `None` if it was reported before.
+        warning: Option<Warning>,
+    },
+}
+
+/// Begins `run` in a history that was just loaded. The result must be durable before [`Links::new`] gets it.
+pub fn begin_run(history: &mut History, id: NodeId, run: u64, recovered: &Recovered) {
+    let is_first_start = history.position().is_none() && recovered.last == Index(0);
+    if is_first_start && recovered.base_membership.contains(id) {
+        history.founders = recovered.base_membership.voters().iter().map(|voter| voter.0).collect();
+    }
+    history.begin(run);
+}
+
+impl Links {
+    pub(super) fn new(options: &Options, history: History) -> Self {
+        Self {
+            id: options.config.id,
+            run: options.run,
+            cluster: options.cluster.clone(),
+            group: options.config.group,
+            max_pause: micros(options.config.heartbeat_interval),
+            links: Vec::new(),
+            up: Vec::new(),
+            stored: history.clone(),
+            storing: None,
+            current: history,
+            is_changed: false,
+            checkpoint_at: None,
+        }
+    }
+
+    // ---- traffic ----
+
+    /// Returns the link to `peer`, if it is up.
+    #[inline(always)]
+    pub(super) fn to(&self, peer: NodeId) -> Option<LinkId> {
+        self.up.iter().find(|(id, _)| *id == peer).map(|(_, link)| *link)
+    }
+
+    /// Asks for a link to `peer`, because a packet to or from it was dropped.
+    pub(super) fn want(&mut self, peer: NodeId) {
+        if let Some(link) = self.link(peer) {
+            link.is_wanted = link.up.is_none();
+        }
+    }
+
+    /// Sends `peer` a greeting that needs no reply. If its process has ended, the transport then notices.
+    pub(super) fn probe(&mut self, peer: NodeId) {
+        if let Some(link) = self.link(peer) {
+            link.owes_greeting = true;
+        }
+    }
+
+    /// Keeps links to these members, even without traffic. Followers need them for a fast election, and each one makes
+    /// this node a witness of the peer's state.
+    pub(super) fn set_members(&mut self, membership: &Membership) {
+        for link in &mut self.links {
+            link.is_member = false;
+        }
+        for member in membership.members() {
+            if let Some(link) = self.link(member) {
+                link.is_member = true;
+            }
+        }
+    }
+
+    /// Takes a link down until the peer has greeted again. It may be a virtual machine that has resumed from an image.
+    pub(super) fn disconnected(&mut self, peer: NodeId) {
+        if let Some(link) = self.links.iter_mut().find(|link| link.peer == peer) {
+            link.knows_us = false;
+        }
+    }
+
+    // ---- greetings ----
+
+    /// Checks a peer's greeting. The link comes up in a later [`Links::poll`].
+    pub(super) fn admit(&mut self, peer: NodeId, greeting: Greeting) -> Result<(), Refusal> {
+        let Some(run) = greeting.history.position().map(|position| position.run) else { return Ok(()) };
+        if let Err(why) = self.check_cluster(peer, &greeting) {
+            return Err(self.refuse(peer, &greeting, Some(why)));
+        }
+
+        let Some(link) = self.link(peer) else { return Ok(()) };
+        let is_same_run = link.theirs.position().is_some_and(|position| position.run == run);
+        if !is_same_run && link.theirs.has_run(run) {
+            // It is a delayed greeting of a run that has ended, which is no sign of a loss.
+            return Err(self.refuse(peer, &greeting, None));
+        }
+
+        let before = self.current.clone();
+        let verdict = self.current.admit(self.id, peer, &greeting.history);
+        // A node that has joined learns who founded the cluster.
+        if verdict.is_ok() && self.current.founders.is_empty() && greeting.history.confirmed {
+            self.current.founders.clone_from(&greeting.history.founders);
+        }
+        self.is_changed |= self.current != before;
+
+        if let Some(why) = self.current.fenced(self.id) {
+            return Err(Refusal::Fenced(why));
+        }
+        if let Err(why) = verdict {
+            return Err(self.refuse(peer, &greeting, Some(why.to_string())));
+        }
+
+        let knows_us = greeting.history.seen(self.id).is_some_and(|seen| seen.run == self.run);
+        let Some(link) = self.link(peer) else { return Ok(()) };
+        link.knows_us = knows_us || is_same_run && link.knows_us;
+        link.owes_greeting |= greeting.needs_reply;
+        link.theirs = greeting.history;
+        link.refusal = None;
+        Ok(())
+    }
+
+    /// Checks that a greeting is meant for this node, and comes from its cluster.
+    fn check_cluster(&self, peer: NodeId, greeting: &Greeting) -> Result<(), String> {
+        let Self { id, cluster, group, .. } = self;
+        if greeting.cluster != *cluster || greeting.group != group.0 {
+            return Err(format!(
+                "it belongs to group {} of the cluster {:?}, and this node to group {group} of {cluster:?}. Check \
+                 both nodes' options and addresses",
+                greeting.group, greeting.cluster
+            ));
+        }
+        if peer == *id {
+            return Err("it has this node's id. Check that each node has its own id and address".into());
+        }
+        if greeting.to != id.0 {
+            return Err(format!(
+                "it takes this node, node {id}, for node {}. Check its addresses",
+                greeting.to
+            ));
+        }
+
+        // Two sets of founders would each elect a leader, and write different entries under the same ids.
+        let ours = &self.current.founders;
+        let theirs = &greeting.history.founders;
+        if !ours.is_empty() && !theirs.is_empty() && ours != theirs {
+            return Err(format!(
+                "its cluster was created with the voters {theirs:?}, and this node's with {ours:?}. Create the store \
+                 of every founding node with the same voters, and that of a later node with voters that exclude it"
+            ));
+        }
+        Ok(())
+    }
+
+    fn refuse(&mut self, peer: NodeId, greeting: &Greeting, why: Option<String>) -> Refusal {
+        // The reply asks for none, or two nodes that refuse each other would never stop.
+        let reply = (greeting.needs_reply && peer != self.id).then(|| self.greeting(peer, false));
+
+        let mut warning = None;
+        if let Some((link, why)) = self.any_link(peer).zip(why)
+            && link.refusal.as_ref() != Some(&why)
+        {
+            warning = Some(Warning(format!("refusing node {peer}: {why}")));
+            link.refusal = Some(why);
+        }
+        Refusal::Peer { reply, warning }
+    }
+
+    fn greeting(&self, peer: NodeId, needs_reply: bool) -> Packet {
+        let greeting = Greeting {
+            cluster: self.cluster.clone(),
+            group: self.group.0,
+            to: peer.0,
+            needs_reply,
+            history: self.stored.greeting(peer),
+        };
+        let payload = Payload::Control(Box::new(Control::Greeting(greeting)));
+        Packet { from: self.id, link: LinkId::NONE, payload }
+    }
+
+    /// Returns the next greeting to send or change to report. Call it until it returns `None`, after every change.
+    pub(super) fn poll(&mut self, now: Instant) -> Option<LinkEvent> {
+        let Self { links, stored, max_pause, up, run, .. } = self;
+        let due = links.iter_mut().find_map(|link| Some((link.peer, link.poll(stored, now, *max_pause)?)));
+
+        up.clear();
+        up.extend(links.iter().filter_map(|link| Some((link.peer, LinkId::between(*run, link.up?)))));
+
+        let (peer, due) = due?;
+        Some(match due {
+            Due::Greeting { needs_reply } => {
+                LinkEvent::Greet { to: peer, packet: self.greeting(peer, needs_reply) }
+            }
+            Due::Report { is_up: true } => LinkEvent::Up(peer),
+            Due::Report { is_up: false } => LinkEvent::Down(peer),
+        })
+    }
+
+    /// Returns when a greeting or a checkpoint is due.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.links.iter().filter_map(Link::next_attempt).chain(self.checkpoint_at).min()
+    }
+
+    // ---- the history ----
+
+    /// Notes that an entry has committed.
+    pub(super) fn committed(&mut self, now: Instant) {
+        // This needs no write of its own.
+        for history in [&mut self.stored, &mut self.current].into_iter().chain(&mut self.storing) {
+            history.confirm();
+        }
+        self.checkpoint_at.get_or_insert(now.plus(micros(CHECKPOINT_DELAY)));
+    }
+
+    /// Takes a checkpoint if one is due. It exposes a copy of the store that was made during this run.
+    pub(super) fn tick(&mut self, now: Instant) {
+        if self.checkpoint_at.take_if(|at| *at <= now).is_some() && !self.current.peers().is_empty() {
+            self.current.checkpoint();
+            self.is_changed = true;
+        }
+    }
+
+    /// Marks the store as unusable.
+    pub(super) fn fence(&mut self, why: StateMismatch) {
+        self.current.fence(why);
+        self.is_changed = true;
+    }
+
+    /// Returns whether the history has a change that is not durable yet.
+    pub(super) const fn is_storing(&self) -> bool {
+        self.is_changed || self.storing.is_some()
+    }
+
+    /// Returns the metadata for the store, if the history has changed and its last change is durable.
+    pub(super) fn take_metadata(&mut self) -> Option<Vec<u8>> {
+        if self.storing.is_some() || !take(&mut self.is_changed) {
+            return None;
+        }
+        Some(self.storing.insert(self.current.clone()).to_bytes())
+    }
+
+    /// Notes that the last metadata is durable.
+    pub(super) fn stored(&mut self) {
+        let Some(stored) = self.storing.take() else { return };
+        let has_checkpoint = stored.position() != self.stored.position();
+        self.stored = stored;
+
+        for link in &mut self.links {
+            link.owes_greeting |= has_checkpoint && link.up.is_some();
+        }
+    }
+
+    // ---- the table ----
+
+    fn link(&mut self, peer: NodeId) -> Option<&mut Link> {
+        if peer == self.id { None } else { self.any_link(peer) }
+    }
+
+    /// Finds or adds the entry for `peer`. That of this node's own id only remembers a refusal.
+    fn any_link(&mut self, peer: NodeId) -> Option<&mut Link> {
+        if self.links.iter().all(|link| link.peer != peer) {
+            if self.links.len() >= MAX_LINKS {
+                self.links.retain(|link| link.is_member || link.up.is_some());
+            }
+            let reported = (peer == self.id).then_some(false);
+            self.links.push(Link { peer, reported, ..Link::default() });
+        }
+        self.links.iter_mut().find(|link| link.peer == peer)
+    }
+}
+
+enum Due {
+    Greeting { needs_reply: bool },
+    Report { is_up: bool },
+}
+
+impl Link {
+    fn poll(&mut self, stored: &History, now: Instant, max_pause: u64) -> Option<Due> {
+        // A node that has not recorded the peer's run would forget it in a crash, and could not witness its loss.
+        let run = self.theirs.position().map(|position| position.run);
+        let durable_run = stored.seen(self.peer).map(|seen| seen.run).filter(|seen| Some(*seen) == run);
+        self.up = durable_run.filter(|_| self.knows_us);
+
+        let is_up = self.up.is_some();
+        if is_up {
+            self.is_wanted = false;
+            self.not_before = Instant(0);
+            self.pause = 0;
+        }
+
+        // The greeting goes first, because the peer drops Raft traffic until it has arrived.
+        if self.owes_greeting && durable_run.is_some() {
+            self.owes_greeting = false;
+            return Some(Due::Greeting { needs_reply: !is_up });
+        }
+        if self.next_attempt().is_some_and(|at| at <= now) {
+            self.is_wanted = false;
+            self.pause = self.pause.saturating_mul(2).max(max_pause / FIRST_PAUSE_DIVISOR).min(max_pause);
+            self.not_before = now.plus(self.pause);
+            return Some(Due::Greeting { needs_reply: true });
+        }
+        (self.reported.replace(is_up) != Some(is_up)).then_some(Due::Report { is_up })
+    }
+
+    /// Returns when to ask the peer for a greeting, if the link is needed and down.
+    fn next_attempt(&self) -> Option<Instant> {
+        (self.up.is_none() && (self.is_member || self.is_wanted)).then_some(self.not_before)
+    }
+}

@@ -1,0 +1,377 @@
+//! Takes a [`Driver`](super::Driver)'s snapshots, compacts its log, and transfers snapshots between nodes.
+//!
+//! A transfer has one part in flight. The leader *offers* a snapshot, the follower asks for the offset that it needs, and
+//! each part is answered by a request for the next. After a silence the leader offers again, which also resumes a
+//! transfer that a restart has interrupted. It ends when the follower's core acknowledges the snapshot.
+
+use alloc::{boxed::Box, format, string::String};
+use core::{mem::take, time::Duration};
+
+use bytes::Bytes;
+
+use super::{
+    SnapshotRules, SnapshotSchedule,
+    applier::MachineResult,
+    compaction::Compaction,
+    error::chain,
+    group::{Core, suggest},
+    micros,
+    packet::{Chunk, Control, Wanted},
+    snapshot_job::{Part, Reader, SnapshotResult, SnapshotWork, Staged, Writer},
+};
+use crate::{
+    Apply, Body, Event, Index, Input, Instant, Message, NodeId, Raft, Recovered, SendId, SendSnapshot,
+    Snapshot, SnapshotInfo, StateError, Term,
+};
+
+/// A transfer is given up after this many offers in a row without an answer. They are an election timeout apart.
+const MAX_OFFERS: u32 = 10;
+
+/// A snapshot that has failed is taken again after this many election timeouts.
+const RETRY_TIMEOUTS: u32 = 10;
+
+/// What the [`Snapshotter`] asks for.
+pub(super) enum Step {
+    /// Have the state machine freeze its state.
+    Freeze,
+    Job(SnapshotWork),
+    Send {
+        to: NodeId,
+        control: Control,
+    },
+    /// Pass this `InstallSnapshot` message to the core.
+    Install {
+        from: NodeId,
+        message: Message,
+    },
+    Warn(String),
+}
+
+#[derive(Debug)]
+pub(super) struct Snapshotter {
+    rules: SnapshotRules,
+    pub(super) compaction: Compaction<Outgoing>,
+    /// The size of the entries that were handed out since the schedule was last updated.
+    handed_bytes: u64,
+    taking: Taking,
+    /// The newest snapshot could not be read, so it is replaced as soon as anything was applied.
+    needs_refresh: bool,
+    incoming: Incoming,
+    /// The failure to receive that was reported last, because the leader keeps trying.
+    receive_error: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Taking {
+    Idle,
+    Running,
+    /// The state machine takes no snapshots.
+    Never,
+}
+
+#[derive(Debug)]
+enum Incoming {
+    /// No job is running. A transfer that has begun keeps its writer here.
+    Idle(Option<Writer>),
+    Staging,
+}
+
+/// A snapshot on its way to a follower.
+#[derive(Debug)]
+pub(super) struct Outgoing {
+    id: SendId,
+    to: NodeId,
+    state: Sending,
+    /// The offset of the last part that was sent since the last offer.
+    served: Option<u64>,
+    /// The offers since the follower last answered.
+    offers: u32,
+}
+
+#[derive(Debug)]
+enum Sending {
+    /// A job has the snapshot.
+    Reading,
+    /// Waits for the follower's answer, until it is time for another offer.
+    Waiting { reader: Reader, until: Instant },
+    /// The snapshot cannot be read. The core retries at once, so it is told only after a pause.
+    Failed { until: Instant },
+}
+
+impl Snapshotter {
+    pub(super) fn new(rules: SnapshotRules, recovered: &Recovered, snapshot_bytes: u64) -> Self {
+        let snapshot = recovered.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.last.index);
+        let log = SnapshotSchedule::new(recovered.base.index, snapshot, snapshot_bytes, recovered.applied);
+        Self {
+            rules,
+            compaction: Compaction::new(log),
+            handed_bytes: 0,
+            taking: Taking::Idle,
+            needs_refresh: false,
+            incoming: Incoming::Idle(None),
+            receive_error: None,
+        }
+    }
+
+    /// Counts entries that go to the state machine. The next tick passes them on to the schedule.
+    #[inline(always)]
+    pub(super) fn handing_out(&mut self, apply: &Apply) {
+        let bytes = apply.entries.bytes();
+        self.handed_bytes = self.handed_bytes.saturating_add(bytes as u64);
+    }
+
+    pub(super) fn event(&mut self, event: &Event, commit: Index) {
+        if matches!(event, Event::Installed { .. }) {
+            self.handed_bytes = 0;
+        }
+        self.compaction.event(event, commit);
+    }
+
+    /// Does what is due. No action of the core may be pending.
+    pub(super) fn tick(
+        &mut self,
+        core: &mut impl Core,
+        now: Instant,
+        applied: Index,
+        mut out: impl FnMut(Step),
+    ) {
+        let log = &mut self.compaction.log;
+        log.submitted(core.raft().handed(), take(&mut self.handed_bytes));
+        log.applied(applied);
+
+        if self.snapshot_due(applied).is_some_and(|at| at <= now) {
+            self.taking = Taking::Running;
+            self.needs_refresh = false;
+            out(Step::Freeze);
+        }
+
+        let Self { rules, compaction, .. } = self;
+        if compaction.take_check(core.raft(), rules) && compaction.is_ready(applied) {
+            let needed = compaction.needed(core.raft(), rules);
+            // The core refuses this if a newer snapshot was installed.
+            suggest(core, now, compaction.next_piece(rules, needed));
+        }
+
+        while let Some(id) = self.repeat_offers(core.raft(), now, &mut out) {
+            self.compaction.sent(id, None, core.raft().commit());
+            suggest(core, now, Input::SnapshotSent { id, arrived: false });
+        }
+    }
+
+    pub(super) fn deadline(&mut self, applied: Index) -> Option<Instant> {
+        let snapshot = self.snapshot_due(applied);
+        self.compaction.sends().filter_map(|outgoing| outgoing.deadline()).chain(snapshot).min()
+    }
+
+    /// Takes the result of a job.
+    pub(super) fn finished(&mut self, raft: &Raft, now: Instant, result: SnapshotResult) -> Option<Step> {
+        match result {
+            SnapshotResult::Taken(taken) => self.taken(raft, now, taken),
+            SnapshotResult::Read { id, part } => self.send_part(raft, now, id, part),
+            SnapshotResult::Staged { from, term, progress } => self.staged(from, term, progress),
+        }
+    }
+
+    // ---- taking ----
+
+    fn snapshot_due(&self, applied: Index) -> Option<Instant> {
+        let log = &self.compaction.log;
+        let mut rules = self.rules;
+        if self.needs_refresh {
+            rules.entries = 1;
+            rules.size_percent = 0;
+        }
+
+        // The state machine may not have restored an installed snapshot yet.
+        let can_take = self.taking == Taking::Idle && applied > log.snapshot();
+        rules.due_at(log).filter(|_| can_take).map(|due| Instant(micros(due)))
+    }
+
+    /// Takes the state machine's answer to [`Step::Freeze`].
+    pub(super) fn frozen(&mut self, raft: &Raft, now: Instant, result: MachineResult) -> Option<Step> {
+        match result {
+            MachineResult::Frozen(state) => Some(Step::Job(SnapshotWork::Take(state))),
+            MachineResult::Postponed => {
+                self.retry_after(now, raft.config().election_timeout);
+                None
+            }
+            MachineResult::Unsupported => {
+                self.taking = Taking::Never;
+                let why = "the state machine takes no snapshots, so the log will grow without bound; implement \
+                           `freeze` and `restore`";
+                Some(Step::Warn(why.into()))
+            }
+        }
+    }
+
+    fn taken(
+        &mut self,
+        raft: &Raft,
+        now: Instant,
+        taken: Result<Option<SnapshotInfo>, StateError>,
+    ) -> Option<Step> {
+        let election_timeout = raft.config().election_timeout;
+        match taken {
+            Ok(Some(info)) => {
+                self.taking = Taking::Idle;
+                self.compaction.log.published(info.snapshot.last.index, info.bytes);
+                self.compaction.check_again();
+                None
+            }
+            // The store has received a snapshot that is as new.
+            Ok(None) => {
+                self.retry_after(now, election_timeout);
+                None
+            }
+            Err(error) => {
+                self.retry_after(now, election_timeout.saturating_mul(RETRY_TIMEOUTS));
+                Some(Step::Warn(format!("cannot take a snapshot, so the log grows: {}", chain(&*error))))
+            }
+        }
+    }
+
+    fn retry_after(&mut self, now: Instant, pause: Duration) {
+        self.taking = Taking::Idle;
+        self.compaction.log.attempted(Duration::from_micros(now.0), pause);
+    }
+
+    // ---- sending ----
+
+    /// Starts the transfer that the core has asked for.
+    pub(super) fn send(&mut self, raft: &Raft, send: &SendSnapshot) -> Step {
+        let SendSnapshot { id, to, .. } = *send;
+        let outgoing = Outgoing { id, to, state: Sending::Reading, served: None, offers: 0 };
+        self.compaction.sending(id, to, raft.snapshot_id().index, outgoing);
+        Step::Job(SnapshotWork::Open { id, commit: raft.commit() })
+    }
+
+    fn send_part(
+        &mut self,
+        raft: &Raft,
+        now: Instant,
+        id: SendId,
+        part: Result<Part, StateError>,
+    ) -> Option<Step> {
+        let outgoing = self.compaction.sends().find(|outgoing| outgoing.id == id)?;
+        let until = now.plus(micros(raft.config().election_timeout));
+        let to = outgoing.to;
+
+        match part {
+            Ok(Part { reader, offset, data }) => {
+                let chunk = Chunk { term: raft.term(), info: reader.info().clone(), offset, data };
+                outgoing.state = Sending::Waiting { reader, until };
+                Some(Step::Send { to, control: Control::Chunk(chunk) })
+            }
+            Err(error) => {
+                outgoing.state = Sending::Failed { until };
+                self.needs_refresh = true;
+                Some(Step::Warn(format!("cannot send a snapshot to node {to}: {}", chain(&*error))))
+            }
+        }
+    }
+
+    /// Takes a follower's request for a part.
+    pub(super) fn wanted(
+        &mut self,
+        raft: &Raft,
+        from: NodeId,
+        Wanted { index, offset }: Wanted,
+    ) -> Option<Step> {
+        let outgoing = self.compaction.sends().find(|outgoing| outgoing.to == from)?;
+        let Sending::Waiting { reader, .. } = &outgoing.state else { return None };
+
+        // Answering a duplicate would double every later part.
+        let is_new = outgoing.served.is_none_or(|served| offset > served);
+        let info = reader.info();
+        if !is_new || info.snapshot.last.index.0 != index || offset >= info.bytes {
+            return None;
+        }
+
+        outgoing.served = Some(offset);
+        outgoing.offers = 0;
+        let Sending::Waiting { reader, .. } = core::mem::replace(&mut outgoing.state, Sending::Reading)
+        else {
+            return None;
+        };
+        let max_bytes = raft.config().max_append_bytes;
+        Some(Step::Job(SnapshotWork::Read { id: outgoing.id, reader, offset, max_bytes }))
+    }
+
+    /// Offers their snapshots again to the followers that are silent. Returns a transfer that must be given up.
+    fn repeat_offers(&mut self, raft: &Raft, now: Instant, out: &mut impl FnMut(Step)) -> Option<SendId> {
+        for outgoing in
+            self.compaction.sends().filter(|outgoing| outgoing.deadline().is_some_and(|at| at <= now))
+        {
+            let Sending::Waiting { reader, until } = &mut outgoing.state else { return Some(outgoing.id) };
+            if outgoing.offers >= MAX_OFFERS {
+                return Some(outgoing.id);
+            }
+
+            *until = now.plus(micros(raft.config().election_timeout));
+            outgoing.offers = outgoing.offers.saturating_add(1);
+            outgoing.served = None;
+            let offer =
+                Chunk { term: raft.term(), info: reader.info().clone(), offset: 0, data: Bytes::new() };
+            out(Step::Send { to: outgoing.to, control: Control::Chunk(offer) });
+        }
+        None
+    }
+
+    // ---- receiving ----
+
+    /// Takes a part of a leader's snapshot.
+    pub(super) fn chunk(&mut self, raft: &Raft, from: NodeId, chunk: Chunk) -> Option<Step> {
+        // So every stored snapshot was committed in the node's durable term or earlier, and any leader that the node
+        // still follows has its entries. That allows installing a stored snapshot in place of an older offer.
+        if chunk.term != raft.term() || !raft.outbox.is_hard_state_durable() {
+            return None;
+        }
+
+        // The core needs no data if it has the last entry. It only acknowledges that.
+        let last = chunk.info.snapshot.last;
+        if last.index <= raft.commit() || raft.term_at(last.index) == Some(last.term) {
+            return Some(install(from, chunk.term, chunk.info.snapshot));
+        }
+
+        let Incoming::Idle(writer) = core::mem::replace(&mut self.incoming, Incoming::Staging) else {
+            return None;
+        };
+        Some(Step::Job(SnapshotWork::Stage { from, chunk, writer }))
+    }
+
+    fn staged(&mut self, from: NodeId, term: Term, progress: Result<Staged, StateError>) -> Option<Step> {
+        self.incoming = Incoming::Idle(None);
+        match progress {
+            Ok(Staged::Partly(writer)) => {
+                let wanted = Wanted { index: writer.info.snapshot.last.index.0, offset: writer.staged() };
+                self.incoming = Incoming::Idle(Some(writer));
+                Some(Step::Send { to: from, control: Control::Wanted(wanted) })
+            }
+            Ok(Staged::Wholly(snapshot)) => {
+                self.receive_error = None;
+                Some(install(from, term, snapshot))
+            }
+            Err(error) => {
+                let why = format!("cannot receive a snapshot from node {from}: {}", chain(&*error));
+                let is_new = self.receive_error.replace(why.clone()).is_none_or(|reported| reported != why);
+                is_new.then_some(Step::Warn(why))
+            }
+        }
+    }
+}
+
+fn install(from: NodeId, term: Term, snapshot: Snapshot) -> Step {
+    Step::Install {
+        from,
+        message: Message { term, body: Body::InstallSnapshot { snapshot: Box::new(snapshot) } },
+    }
+}
+
+impl Outgoing {
+    const fn deadline(&self) -> Option<Instant> {
+        match self.state {
+            Sending::Reading => None,
+            Sending::Waiting { until, .. } | Sending::Failed { until } => Some(until),
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! [`StoreJob`]: all the work that has accumulated for the store, and the queue that collects it.
+
+use alloc::{boxed::Box, vec::Vec};
+use core::mem::replace;
+
+use super::{Error, Input, io::JobResult, snapshot_job::Reader};
+use crate::{
+    GroupId, Index, Instant, Load, LoadId, Loaded, LogReader as _, Rebase, Receipt, Snapshots as _, Store,
+    Write,
+};
+
+/// The idle time after a write or a new commit hint before the store [settles](Store::settle), in µs.
+const QUIET: u64 = 50_000;
+
+/// Work for the store: all writes since the last job, which share one sync, and any reads of the log.
+#[derive(Debug)]
+#[must_use = "the node can make nothing durable until this job has run"]
+pub struct StoreJob(Box<StoreWork>);
+
+/// The contents of a [`StoreJob`], and its results.
+#[derive(Debug, Default)]
+pub struct StoreWork {
+    run: u64,
+    group: GroupId,
+    /// The commit hint, which must not become durable ahead of the writes.
+    pub hint: Option<Index>,
+    /// The writes, in order.
+    pub writes: Vec<Write>,
+
+    /// Whether any of the following fields is in use.
+    pub(super) has_other_work: bool,
+    /// The new history.
+    pub metadata: Option<Vec<u8>>,
+    pub(super) settles: bool,
+    /// The reads of the log.
+    pub loads: Vec<Load>,
+    /// Their results.
+    pub loaded: Vec<(LoadId, Loaded)>,
+    /// The snapshot that the writes have installed.
+    pub(super) installed: Option<Reader>,
+}
+
+impl StoreJob {
+    /// Does the work, which blocks until it is durable. Pass the result to [`Driver::step`](super::Driver::step), also
+    /// if the store has failed.
+    pub fn run(mut self, store: &mut impl Store) -> Input {
+        match self.0.perform(store) {
+            Ok(()) => self.finish(),
+            Err(error) => self.fail(error),
+        }
+    }
+
+    /// Returns the contents, for a caller that has no [`Store`].
+    #[doc(hidden)]
+    #[inline(always)]
+    pub fn work(&mut self) -> &mut StoreWork {
+        &mut self.0
+    }
+
+    /// Reports that the [work](StoreJob::work) is done.
+    #[doc(hidden)]
+    #[inline(always)]
+    pub fn finish(self) -> Input {
+        let run = self.0.run;
+        JobResult::Stored(self.0).into_input(run)
+    }
+
+    /// Reports that the store has failed.
+    #[doc(hidden)]
+    pub fn fail(self, error: Error) -> Input {
+        JobResult::Failed(Box::new(error)).into_input(self.0.run)
+    }
+}
+
+impl StoreWork {
+    fn perform(&mut self, store: &mut impl Store) -> Result<(), Error> {
+        if let Some(hint) = self.hint {
+            store.set_commit_hint(self.group, hint);
+        }
+        if !self.writes.is_empty() {
+            store.commit(&self.writes).map_err(Error::store)?;
+            self.open_installed(store)?;
+        }
+        if let Some(metadata) = &self.metadata {
+            store.set_metadata(metadata).map_err(Error::store)?;
+        }
+        if self.settles {
+            store.settle().map_err(Error::store)?;
+        }
+
+        for load in self.loads.drain(..) {
+            let loaded = store.reader().load(self.group, &load).map_err(Error::store)?;
+            self.loaded.push((load.id, loaded));
+        }
+        Ok(())
+    }
+
+    /// Opens the last snapshot that the writes have installed. A newer one may replace it before a slow state machine
+    /// gets to it, but an open snapshot stays readable.
+    fn open_installed(&mut self, store: &impl Store) -> Result<(), Error> {
+        let installed = self.writes.iter().rev().find_map(|write| match write.rebase.as_deref()? {
+            Rebase::Install(snapshot) => Some(snapshot.last),
+            Rebase::Compact(_) => None,
+        });
+        if let Some(last) = installed {
+            self.installed = store.snapshots().open(self.group, last).map_err(Error::store)?.map(Reader::new);
+            self.has_other_work = true;
+        }
+        Ok(())
+    }
+
+    /// Drops the writes, which must be durable, and returns one receipt for all of them.
+    #[inline(always)]
+    pub(super) fn take_receipt(&mut self) -> Option<Receipt> {
+        let last = self.writes.last()?.seq();
+        let Receipt { group, incarnation, first, .. } = *self.writes.first()?.receipt();
+        self.writes.clear();
+        Some(Receipt { group, incarnation, first, last })
+    }
+}
+
+/// Collects work while a job runs, so that a slower disk makes larger commits.
+#[derive(Debug)]
+pub(super) struct StoreQueue {
+    /// The next job.
+    next: Box<StoreWork>,
+    /// The previous job, emptied for reuse. `None` while it runs, and once the queue is closed.
+    spare: Option<Box<StoreWork>>,
+    /// When the store last got a write or a hint, unless it has settled since.
+    written_at: Option<Instant>,
+    is_closed: bool,
+}
+
+impl StoreQueue {
+    pub(super) fn new(run: u64, group: GroupId) -> Self {
+        let empty = || Box::new(StoreWork { run, group, ..StoreWork::default() });
+        Self { next: empty(), spare: Some(empty()), written_at: None, is_closed: false }
+    }
+
+    // ---- collecting ----
+
+    #[inline(always)]
+    pub(super) fn write(&mut self, write: Write) {
+        self.next.writes.push(write);
+    }
+
+    pub(super) fn load(&mut self, load: Load) {
+        self.other_work().loads.push(load);
+    }
+
+    pub(super) fn set_metadata(&mut self, metadata: Vec<u8>) {
+        self.other_work().metadata = Some(metadata);
+    }
+
+    /// Makes the next job carry this hint. If no write follows, the store settles for it.
+    pub(super) fn hint(&mut self, hint: Index, now: Instant) {
+        self.next.hint = Some(hint);
+        self.written_at.get_or_insert(now);
+    }
+
+    /// Makes the store settle if it has been idle for long enough.
+    pub(super) fn tick(&mut self, now: Instant) {
+        if self.deadline().is_some_and(|at| at <= now) {
+            self.written_at = None;
+            self.other_work().settles = true;
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        Some(self.written_at?.plus(QUIET))
+    }
+
+    fn other_work(&mut self) -> &mut StoreWork {
+        self.next.has_other_work = true;
+        &mut self.next
+    }
+
+    // ---- jobs ----
+
+    /// Returns all collected work as a job, unless one is running.
+    #[inline(always)]
+    pub(super) fn take_job(&mut self) -> Option<StoreJob> {
+        if self.next.writes.is_empty() && !self.next.has_other_work {
+            return None;
+        }
+        Some(StoreJob(replace(&mut self.next, self.spare.take()?)))
+    }
+
+    /// Notes that a job has made writes durable.
+    #[inline(always)]
+    pub(super) const fn written(&mut self, now: Instant) {
+        self.written_at = Some(now);
+    }
+
+    /// Takes back a job that has succeeded, after its results were taken from it.
+    #[inline(always)]
+    pub(super) fn finished(&mut self, mut work: Box<StoreWork>) {
+        work.hint = None;
+        if !self.is_closed {
+            self.spare = Some(work);
+        }
+    }
+
+    /// Issues no further job, because the store has failed or the node has stopped.
+    pub(super) fn close(&mut self) {
+        self.is_closed = true;
+        self.spare = None;
+    }
+
+    pub(super) const fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+}
