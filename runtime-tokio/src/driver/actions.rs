@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use quorate_core::{Action, Apply, Event, Input, Run};
+use quorate_core::{Action, Apply, Event, Input, Run, driver::internal::Core};
 use tracing::debug;
 
-use super::{Driver, apply::Job, events};
+use super::{Driver, apply::Job, events, notices};
 use crate::{
     host,
     request::pending::PendingRead,
@@ -28,8 +28,13 @@ impl Driver {
                 // If a worker has ended, it has already asked the node to stop.
                 Action::Write(write) => {
                     self.snapshots.writing(&write);
-                    self.disk.sent(write.seq(), self.now);
-                    drop(self.queues.store.writes.send(host::Job::Write(write, self.screen.take_hint())));
+                    self.rules.writing(&write, self.now);
+                    drop(
+                        self.queues
+                            .store
+                            .writes
+                            .send(host::Job::Write(write, self.rules.screen().take_hint())),
+                    );
                 }
                 Action::Load(load) => {
                     let (group, handle) = (self.shared.group, self.shared.clone());
@@ -59,6 +64,9 @@ impl Driver {
                     if matches!(event, Event::Transfer { to: None }) {
                         self.transfer_ended();
                     }
+                    let shared = &self.shared;
+                    self.rules
+                        .event(&mut self.raft, self.now, &event, |notice| notices::handle(shared, notice));
                 }
             }
         }

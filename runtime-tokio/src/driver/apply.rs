@@ -20,7 +20,8 @@ use std::{
 
 use quorate_core::{
     Entry, EntryKind, Few, Index, Instant, LogId, Membership, Recovered, Run, Snapshot, Source, StateError,
-    StateMachine, Term,
+    StateMachine,
+    driver::internal::{apply_entry, resume_point},
 };
 use tokio::sync::oneshot;
 
@@ -37,7 +38,6 @@ use crate::{
     types::{
         error::{StartError, StopReason, chain, panic_message},
         machine::AnyMachine,
-        reply::AnyReply,
         status::count,
     },
 };
@@ -234,18 +234,9 @@ impl Applier {
         let failed = |source: StateError| StartError::Restore { at, source };
         // Set by `Job::Applied`.
         let applied = self.at.last;
-        let begins_in_log = applied.index > Index(0) && applied.index >= recovered.base.index;
-        if begins_in_log {
-            if term_at(recovered, applied.index) != Some(applied.term) {
-                let last = LogId::new(
-                    recovered.terms.last().map_or(recovered.base.term, |start| start.term),
-                    recovered.last,
-                );
-                return Err(StartError::Foreign { applied, last });
-            }
-            let before = recovered.memberships.iter().rev().find(|(index, _)| *index <= applied.index);
-            let membership = before.map_or(&recovered.base_membership, |(_, membership)| membership);
-            let at = Snapshot { last: applied, membership: membership.clone() };
+        let resumed =
+            resume_point(recovered, applied).map_err(|last| StartError::Foreign { applied, last })?;
+        if let Some(at) = resumed {
             return Ok(Started { at, cannot_restore: None });
         }
         let base = Snapshot { last: recovered.base, membership: recovered.base_membership.clone() };
@@ -424,15 +415,6 @@ pub(super) fn panicked(panic: &(dyn Any + Send)) -> StateError {
     format!("the state machine panicked: {}", panic_message(panic)).into()
 }
 
-/// Returns the term of a recovered entry.
-fn term_at(recovered: &Recovered, index: Index) -> Option<Term> {
-    if index == recovered.base.index {
-        return Some(recovered.base.term);
-    }
-    let before = recovered.terms.iter().rev().find(|start| start.first <= index);
-    before.filter(|_| index <= recovered.last).map(|start| start.term)
-}
-
 /// Applies `runs`. Returns the number of entries, or `None` if `quit` was set.
 ///
 /// # Errors
@@ -452,14 +434,11 @@ fn apply(
         }
         at.last = entry.id;
         applied += 1;
-        let mut one = |has_waiter| apply_one(machine, &entry, &mut at.membership, has_waiter);
+        let mut one = |has_waiter| apply_entry(machine, &entry, &mut at.membership, has_waiter);
         let reply = match waiting.peek() {
             Some((index, answer)) if *index == entry.id.index => answer.stages.within(|| one(true)),
             Some(_) | None => one(false),
-        };
-        if let Some(error) = machine.apply_error() {
-            return Err(error);
-        }
+        }?;
         if let Some(reply) = reply
             && let Some((_, answer)) = waiting.next_if(|(index, _)| *index == entry.id.index)
         {
@@ -489,35 +468,13 @@ fn compare(
     Ok(())
 }
 
-/// Applies one entry. Returns a reply only for a command that a proposer waits for.
-fn apply_one(
-    machine: &mut AnyMachine,
-    entry: &Entry,
-    current: &mut Membership,
-    has_waiter: bool,
-) -> Option<AnyReply> {
-    match entry.kind {
-        EntryKind::Noop => {}
-        EntryKind::Command if has_waiter => return Some(machine.apply(entry)),
-        EntryKind::Command => machine.apply_unheard(entry),
-        EntryKind::Membership => {
-            // Membership entries were validated when the run was built.
-            if let Ok(membership) = Membership::decode(&entry.payload) {
-                machine.membership(entry.id, &membership);
-                *current = membership;
-            }
-        }
-    }
-    None
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use bytes::Bytes;
-    use quorate_core::NodeId;
+    use quorate_core::{NodeId, Term};
 
-    use crate::telemetry::trace::Stages;
+    use crate::{telemetry::trace::Stages, types::reply::AnyReply};
 
     /// Records every call.
     #[derive(Default)]

@@ -1,12 +1,12 @@
-//! Takes leadership early, and gives it up when the store stalls or the node stops.
+//! Stops the node. A leader first hands leadership over.
 
-use std::{fmt::Display, time::Duration};
+use std::time::Duration;
 
-use quorate_core::{Input, Instant, NodeId, Rejected, RoleKind, driver::Failover};
-use tracing::{debug, error, warn};
+use quorate_core::{Input, Instant, NodeId, Rejected, RoleKind, driver::internal::Core};
+use tracing::debug;
 
 use super::Driver;
-use crate::types::{error::StopReason, status::count};
+use crate::types::error::StopReason;
 
 /// A stop in progress.
 pub(super) struct Stopping {
@@ -28,67 +28,14 @@ pub(super) enum Handover {
 }
 
 impl Driver {
-    /// Campaigns without waiting for the election timeout: after a start, or after the leader's process has ended.
-    pub(super) fn campaign_early(&mut self) {
-        if self.stopping.is_some() {
-            self.first_vote.cancel();
-            self.failover = Failover::default();
-        }
-        let is_reachable = |peer| !self.unreachable.contains(&peer);
-        let after_start = self.first_vote.poll(&self.raft, self.now, is_reachable);
-        let after_failure = self.failover.poll(&self.raft, self.now, is_reachable);
-        if after_start || after_failure {
-            self.step(Input::Campaign);
-            self.run_actions();
-        }
-    }
-
-    /// Gives up leadership if the store has stalled.
-    pub(super) fn poll_disk_health(&mut self) {
-        let Some(stalled) = self.disk.poll(self.now, self.raft.role(), self.raft.membership()) else {
-            return;
-        };
-        count(&self.shared.counters.disk_stalls, 1);
-        let (to, token) = (self.successor(), self.next_token());
-        match self.raft.step(self.now, Input::TransferLeadership { token, to }) {
-            Ok(()) => {
-                let (node, group) = (self.shared.id(), self.shared.group);
-                warn!(%node, %group, ?stalled, ?to, "the store is stalled: transferring leadership");
-            }
-            Err(why) => self.step_down_if_stalled(&why),
-        }
-        self.run_actions();
-    }
-
-    /// Steps down if the transfer that ended was caused by a stalled store and this node still leads.
-    fn step_down_if_stalled(&mut self, why: &dyn Display) {
-        if self.disk.transfer_ended(self.raft.role()) {
-            let (node, group) = (self.shared.id(), self.shared.group);
-            error!(
-                %node, %group, %why,
-                "the store is stalled and leadership can't be transferred: stepping down"
-            );
-            self.step(Input::StepDown);
-        }
-    }
-
-    /// Returns the reachable voter with the longest matching log.
-    fn successor(&self) -> Option<NodeId> {
-        let membership = self.raft.membership();
-        let peers = self.raft.progress().filter(|peer| membership.is_voter(peer.id));
-        let reachable = peers.filter(|peer| !self.unreachable.contains(&peer.id));
-        reachable.max_by_key(|peer| peer.match_index).map(|peer| peer.id)
-    }
-
     pub(super) fn transfer_ended(&mut self) {
         // If this node still leads afterwards, the handover tries the next candidate.
         if let Some(stopping) = &mut self.stopping
             && let Handover::Running(to) = stopping.handover
         {
-            self.unreachable.extend(to);
+            to.into_iter().for_each(|to| self.rules.pass_over(to));
             stopping.handover = Handover::Due;
         }
-        self.step_down_if_stalled(&"the others have not caught up");
     }
 
     /// Begins to stop. A graceful shutdown waits for pending requests; any other reason stops the node at
@@ -107,6 +54,7 @@ impl Driver {
             Some(_) if why == StopReason::Shutdown => {}
             stopping => *stopping = Some(Stopping { why, until, handover }),
         }
+        self.rules.stop_campaigns();
         if failed {
             // Finish earlier steps and resign first, because a failed core must send nothing.
             self.run_actions();
@@ -125,7 +73,7 @@ impl Driver {
         if self.raft.role() != RoleKind::Leader {
             return;
         }
-        let Some(to) = self.successor() else {
+        let Some(to) = self.rules.successor(&self.raft) else {
             return debug!(
                 node = %self.shared.id(), group = %self.shared.group,
                 "no voter to transfer leadership to"

@@ -1,20 +1,21 @@
 //! The driver: the one task that owns a group's `Raft`. It drains the inbox, steps the core and dispatches the
 //! core's actions to the transport, the store and the apply worker. It never blocks.
 //!
-//! This file has the loop, and the first four modules have the rest of [`Driver`]. The others own their state, and the
+//! The rules around the core are those of `quorate_core::driver`. This file has the loop, and the first four modules have the rest of [`Driver`]. The others own their state, and the
 //! driver acts on what they return.
 //!
 //! | module | job |
 //! | --- | --- |
 //! | `peers`, `requests` | step the core with messages, and with proposals and reads |
 //! | `actions` | dispatches what the core asks for |
-//! | `leadership` | campaigns early, and hands leadership over |
+//! | `leadership` | stops the node, and hands leadership over first |
 //! | `batching` | decides when proposals and reads wait for a larger batch |
 //! | `waiters`, `reads`, `admin` | track proposals, reads and admin requests until they have an outcome |
 //! | `apply` | the worker that owns the state machine |
 //! | `snapshot_manager`, `repair` | trigger snapshots, log compaction and sends; replace damaged snapshots |
 //! | `checkpoints`, `markers` | take the place of snapshots, for a state machine with its own storage |
 //! | `timer`, `shutdown` | wake the driver; publish its end |
+//! | `notices` | does what the rules ask for, and logs what they report |
 //! | `events`, `recorded` | feed logs, metrics and the flight recorder |
 
 mod actions;
@@ -25,6 +26,7 @@ mod checkpoints;
 mod events;
 mod leadership;
 mod markers;
+mod notices;
 mod peers;
 mod reads;
 pub(crate) mod recorded;
@@ -37,8 +39,8 @@ mod timer;
 mod waiters;
 
 use std::{
-    collections::BTreeSet,
     future::poll_fn,
+    num::NonZeroU64,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -48,8 +50,11 @@ use std::{
 };
 
 use quorate_core::{
-    Index, Input, Instant, NodeId, ReadKind, Reason, Rejected, Token,
-    driver::{DiskHealth, Failover, FirstVote, Screen},
+    Index, Input, Instant, ReadKind, Receipt, Rejected, Token,
+    driver::{
+        Screen,
+        internal::{Core, GroupRules},
+    },
 };
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tracing::warn;
@@ -95,12 +100,6 @@ const FORWARD_POLL_INTERVAL: u64 = 5_000;
 /// The points of the heartbeat grid per heartbeat interval.
 const GRID_POINTS: u64 = 4;
 
-/// A wakeup later than this means that the process was paused or starved, and messages may still be in the
-/// sockets. They get [`GRACE`] to arrive before the core sees the time. Otherwise every pause would depose a
-/// leader whose heartbeats had already been delivered.
-const LATE: Duration = Duration::from_millis(20);
-const GRACE: Duration = Duration::from_millis(5);
-
 /// Runs one group on one node.
 pub(crate) struct Driver {
     /// Dropped first, so that a caller whose reply channel closes finds the stop reason.
@@ -120,14 +119,9 @@ pub(crate) struct Driver {
     admin: AdminRequests,
     /// The last token given to a read or an admin request.
     last_token: Token,
-    /// Peers that the transport has lost and that have sent nothing since.
-    unreachable: BTreeSet<NodeId>,
-    disk: DiskHealth,
+    rules: GroupRules,
     /// On a host with several groups, heartbeats are due at multiples of this, in µs.
-    heartbeat_grid: u64,
-    first_vote: FirstVote,
-    failover: Failover,
-    screen: Screen,
+    heartbeat_grid: Option<NonZeroU64>,
     /// The time of the last drain of the inbox.
     now: Instant,
     /// The last index submitted to the apply worker.
@@ -169,15 +163,10 @@ impl Driver {
     pub(crate) fn new(parts: Parts) -> Self {
         let config = parts.raft.config();
         let heartbeat_grid = config.heartbeat_interval.as_micros() / u128::from(GRID_POINTS);
-        let heartbeat_grid = u64::try_from(heartbeat_grid).unwrap_or(1).max(1);
+        let heartbeat_grid = u64::try_from(heartbeat_grid).ok().and_then(NonZeroU64::new);
         Self {
             batch_bytes: config.max_append_bytes.min(config.max_uncommitted_bytes),
-            // One heartbeat interval is enough for an election.
-            first_vote: FirstVote::new(
-                &parts.raft,
-                Duration::from_micros(heartbeat_grid.saturating_mul(GRID_POINTS)),
-            ),
-            failover: Failover::default(),
+            rules: GroupRules::new(&parts.raft, parts.screen, parts.disk_stall_timeout),
             guard: parts.guard,
             raft: parts.raft,
             shared: parts.shared,
@@ -189,10 +178,7 @@ impl Driver {
             reads: Reads::new(),
             admin: AdminRequests::default(),
             last_token: Token(FIRST_REQUEST_TOKEN),
-            unreachable: BTreeSet::new(),
-            disk: DiskHealth::new(parts.disk_stall_timeout),
             heartbeat_grid,
-            screen: parts.screen,
             now: parts.now,
             submitted: parts.applied,
             applied: parts.applied,
@@ -213,9 +199,9 @@ impl Driver {
         let mut work = Work::new();
         self.sync_unreachable();
         self.run_actions();
+        self.tick();
         let why = loop {
             self.advance_handover();
-            self.campaign_early();
             self.publish();
             if let Some(why) = self.finished() {
                 break why;
@@ -225,24 +211,12 @@ impl Driver {
             let (inbox, clock) = (&self.shared.inbox, self.shared.host.clock);
             self.batching.yield_to_callers(clock, || inbox.backlog()).await;
             self.process(&mut work);
-            if let Some(late) = self.due() {
-                if late > LATE {
-                    tokio::time::sleep(GRACE).await;
-                    self.process(&mut work);
-                }
-                if self.due().is_some() {
-                    self.shared.bump_version();
-                    self.step(Input::Tick);
-                    self.run_actions();
-                }
-            }
-            self.poll_disk_health();
+            self.tick();
             self.update_commit_hint();
-            self.report_regressions();
             // Let other tasks on this worker run.
             tokio::task::coop::consume_budget().await;
         };
-        let hint = self.screen.take_hint();
+        let hint = self.rules.screen().take_hint();
         self.store_hint(hint);
         self.resolve_all(&why);
         self.resign();
@@ -267,31 +241,19 @@ impl Driver {
             false => stopping.until,
         });
         let snapshot = self.snapshots.wake_at(self.now, self.applied);
-        let others = [
-            until,
-            self.disk.deadline(self.raft.role()),
-            snapshot,
-            self.first_vote.deadline(),
-            self.failover.deadline(),
-            self.screen.deadline(),
-        ];
-        self.deadline().into_iter().chain(others.into_iter().flatten()).min()
+        [self.rules.deadline(&self.raft), until, snapshot].into_iter().flatten().min()
     }
 
-    /// Returns when the core needs its next tick. On a host with several groups, heartbeats are aligned so
-    /// that those to one peer are sent together.
-    fn deadline(&self) -> Option<Instant> {
-        let (at, reason) = self.raft.deadline()?;
-        if reason != Reason::Heartbeat || !self.shared.host.groups.many() {
-            return Some(at);
+    /// Fires the timers that are due.
+    fn tick(&mut self) {
+        // Heartbeats of several groups are aligned, so that those to one peer are sent together.
+        self.rules.align_heartbeats(self.heartbeat_grid.filter(|_| self.shared.host.groups.many()));
+
+        let shared = &self.shared;
+        if self.rules.tick(&mut self.raft, self.now, |notice| notices::handle(shared, notice)) {
+            shared.bump_version();
         }
-        Some(Instant(at.0.div_ceil(self.heartbeat_grid).saturating_mul(self.heartbeat_grid)))
-    }
-
-    /// Returns how late the tick is, if it is due.
-    fn due(&self) -> Option<Duration> {
-        let deadline = self.deadline()?;
-        (deadline <= self.now).then(|| Duration::from_micros(self.now.since(deadline)))
+        self.run_actions();
     }
 
     /// Drains the inbox and handles its contents.
@@ -307,15 +269,9 @@ impl Driver {
             self.installed = work.installed.take();
         }
         for input in work.inputs.drain(..) {
-            let durable = if let Input::Persisted(receipt) = &input { Some(receipt.seq()) } else { None };
-            if let Some(seq) = durable
-                && let Some(took) = self.disk.persisted(seq, self.now)
-            {
-                self.batching.wrote(took);
-            }
-            self.step(input);
-            if let Some(seq) = durable {
-                self.snapshots.durable(seq);
+            match input {
+                Input::Persisted(receipt) => self.persisted(receipt),
+                input => self.step(input),
             }
         }
         if let Some(up_to) = work.applied.take() {
@@ -375,17 +331,28 @@ impl Driver {
         }
     }
 
-    /// Steps the core with an input that the driver generated. The expected rejections are a stopped core, a
-    /// stale load or send, and a campaign during a leader's lease. A load that contradicts the log stops the
-    /// node.
+    fn persisted(&mut self, receipt: Receipt) {
+        self.snapshots.durable(receipt.seq());
+        match self.rules.persisted(&mut self.raft, self.now, receipt) {
+            Ok(Some(took)) => self.batching.wrote(took),
+            Ok(None) => {}
+            Err(rejected) => self.rejected(rejected),
+        }
+    }
+
+    /// Steps the core with an input that the driver generated.
     fn step(&mut self, input: Input) {
-        let Err(rejected) = self.raft.step(self.now, input) else { return };
+        if let Err(rejected) = self.raft.step(self.now, input) {
+            self.rejected(rejected);
+        }
+    }
+
+    /// The expected rejections are a stopped core and a stale load or send. A load that contradicts the log stops the
+    /// node.
+    fn rejected(&mut self, rejected: Rejected) {
         if rejected == Rejected::BadLoad {
             self.stop(StopReason::Storage(format!("{rejected}. {STORE_BUG}").into()));
-        } else if !matches!(
-            rejected,
-            Rejected::StaleLoad | Rejected::StaleSend | Rejected::Leased | Rejected::Stopped
-        ) {
+        } else if !matches!(rejected, Rejected::StaleLoad | Rejected::StaleSend | Rejected::Stopped) {
             warn!(node = %self.shared.id(), group = %self.shared.group, %rejected, "the core refused an input");
         }
     }

@@ -1,10 +1,9 @@
 //! Passes messages and changes of reachability to the core.
 
-use quorate_core::{Body, Index, Input, Message, NodeId, PeerStatus, Rejected, Term};
-use tracing::{debug, warn};
+use quorate_core::{Index, Input, Message, NodeId, PeerStatus};
 
-use super::{Driver, leadership::Handover};
-use crate::{host, request::inbox::Reachability, types::status::count};
+use super::{Driver, leadership::Handover, notices};
+use crate::{host, request::inbox::Reachability};
 
 impl Driver {
     /// On a leader, returns the peers that have responded within an election timeout.
@@ -18,76 +17,26 @@ impl Driver {
     }
 
     pub(super) fn receive(&mut self, from: NodeId, message: Message) {
-        // Fast path: the set is almost always empty.
-        if !self.unreachable.is_empty() && self.unreachable.contains(&from) {
-            self.peer_reachable(from);
+        let shared = &self.shared;
+        shared.meter.received(message.class());
+        if shared.host.verifier.fenced().is_none() {
+            self.rules
+                .receive(&mut self.raft, self.now, from, message, |notice| notices::handle(shared, notice));
         }
-        self.shared.meter.received(message.class());
-        if matches!(message.body, Body::PreVote { .. }) {
-            self.check_leader(from, message.term);
-        }
-        if let Some((from, message)) = self.screen(from, message)
-            && let Err(rejected) = self.raft.step(self.now, Input::Receive { from, message })
-        {
-            self.refused(from, &rejected);
-        }
-    }
-
-    /// Handles a pre-vote as a sign that the leader may be gone, since this node would otherwise withhold its vote.
-    fn check_leader(&mut self, candidate: NodeId, term: Term) {
-        let Some(leader) = self.raft.leader().filter(|leader| *leader != self.shared.id()) else { return };
-        if candidate == leader && term == self.raft.term() {
-            // It no longer leads. It may have restarted before its closed port was noticed.
-            self.step(Input::ForgetLeader);
-        } else if let Some(transport) = &self.shared.host.transport {
-            // An idle follower sends the leader nothing, so it would not notice by itself.
-            transport.probe(leader);
-        }
-    }
-
-    /// Returns what the core may see of a message.
-    fn screen(&mut self, from: NodeId, message: Message) -> Option<(NodeId, Message)> {
-        let (shared, verifier) = (&self.shared, &self.shared.host.verifier);
-        if verifier.fenced().is_some() {
-            return None;
-        }
-        let passed =
-            self.screen.filter(&self.raft, self.now, from, message, |to, reply| shared.send(to, reply));
-        // A fence outlasts a restart, after which the leader's snapshot could replace the log.
-        passed.inspect_err(|why| verifier.fence(*why)).ok()?
     }
 
     /// Must be called when no action is pending.
     pub(super) fn update_commit_hint(&mut self) {
-        if self.screen.advance(&self.raft, self.now) {
+        if self.rules.screen().advance(&self.raft, self.now) {
             self.shared.host.verifier.committed(self.shared.group);
         }
-        let hint = self.screen.take_due_hint(self.now);
+        let hint = self.rules.screen().take_due_hint(self.now);
         self.store_hint(hint);
     }
 
     pub(super) fn store_hint(&self, hint: Option<Index>) {
         if let Some(hint) = hint {
             drop(self.queues.store.writes.send(host::Job::Hint(self.shared.group, hint)));
-        }
-    }
-
-    pub(super) fn report_regressions(&mut self) {
-        while let Some((why, peer, missing)) = self.screen.take_regression(&self.raft, self.now) {
-            let (node, group) = (self.shared.id(), self.shared.group);
-            warn!(%node, %group, %peer, %missing, "a follower's log is shorter than it acknowledged: {why}");
-            self.shared.host.meters.state_mismatch();
-        }
-    }
-
-    fn refused(&self, from: NodeId, rejected: &Rejected) {
-        count(&self.shared.counters.messages_refused, 1);
-        self.shared.meter.message_refused();
-        let (node, group) = (self.shared.id(), self.shared.group);
-        match rejected {
-            // No correct node sends such a thing.
-            Rejected::Malformed(why) => warn!(%node, %group, %from, %why, "malformed message refused"),
-            _ => debug!(%node, %group, %from, %rejected, "message refused"),
         }
     }
 
@@ -108,27 +57,18 @@ impl Driver {
         }
         match change {
             Reachability::Unreachable => {}
-            Reachability::Ended => {
-                if self.failover.ended(&self.raft, self.now, peer) {
-                    self.step(Input::ForgetLeader);
-                }
+            Reachability::Ended => self.rules.ended(&mut self.raft, self.now, peer),
+            Reachability::Reachable | Reachability::Reconnected => {
+                self.rules.reachable(&mut self.raft, self.now, peer);
             }
-            Reachability::Reachable | Reachability::Reconnected => self.peer_reachable(peer),
         }
     }
 
     fn peer_unreachable(&mut self, peer: NodeId) {
-        self.unreachable.insert(peer);
-        self.step(Input::Unreachable { peer });
+        self.rules.unreachable(&mut self.raft, self.now, peer);
         let handover = self.stopping.as_ref().map(|stopping| stopping.handover);
         if handover == Some(Handover::Running(Some(peer))) {
             self.step(Input::AbortTransfer);
         }
-    }
-
-    fn peer_reachable(&mut self, peer: NodeId) {
-        self.failover.heard(peer);
-        self.unreachable.remove(&peer);
-        self.step(Input::Reachable { peer });
     }
 }

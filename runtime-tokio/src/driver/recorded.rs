@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 
-use quorate_core::{Action, Input, Instant, Raft, Rejected};
+use quorate_core::{Action, Input, Instant, Raft, Rejected, driver::internal::Core};
 
 #[cfg(feature = "record")]
 use crate::telemetry::record::Recorder;
@@ -22,10 +22,16 @@ impl RecordedRaft {
             recorder,
         }
     }
+}
+
+impl Core for RecordedRaft {
+    fn raft(&self) -> &Raft {
+        &self.raft
+    }
 
     // Inlined like `Raft::step`, so that each call site keeps only the code for its input.
     #[inline(always)]
-    pub(crate) fn step(&mut self, now: Instant, input: Input) -> Result<(), Rejected> {
+    fn step(&mut self, now: Instant, input: Input) -> Result<(), Rejected> {
         #[cfg(feature = "record")]
         if let Some(recorder) = &mut self.recorder {
             recorder.step(now, &input);
@@ -33,9 +39,8 @@ impl RecordedRaft {
         self.raft.step(now, input)
     }
 
-    /// Returns the core's next action.
     #[inline]
-    pub(crate) fn poll(&mut self) -> Option<Action> {
+    fn poll(&mut self) -> Option<Action> {
         let action = self.raft.poll();
         #[cfg(feature = "record")]
         if let Some(recorder) = &mut self.recorder {

@@ -2,7 +2,9 @@
 
 use std::{sync::atomic::Ordering::Relaxed, vec::Drain};
 
-use quorate_core::{Batch, Input, Outcome, Proposal, ReadKind, RoleKind, Token, Tokens};
+use quorate_core::{
+    Batch, Input, Outcome, Proposal, ReadKind, RoleKind, Token, Tokens, driver::internal::Core,
+};
 use tracing::info;
 
 use super::{

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::{
     GroupId, NodeId, Store,
-    driver::{History, Position, StateMismatch},
+    driver::{History, Position, StateMismatch, internal::CHECKPOINT_DELAY},
 };
 use tokio::{sync::oneshot, time::sleep};
 use tracing::{debug, warn};
@@ -25,9 +25,6 @@ use crate::{
     transport::{BoxFuture, Handshake, forward::Kind},
     types::error::StopReason,
 };
-
-/// A checkpoint follows a commit after this delay. An idle host takes none.
-const CHECKPOINT_DELAY: Duration = Duration::from_secs(5);
 
 /// How long a fenced host, which ignores all peers, waits before it stops. Its last message tells the peer why.
 const LINGER: Duration = Duration::from_millis(100);

@@ -426,20 +426,7 @@ impl From<Rejected> for Refusal {
     }
 }
 
-/// Formats an error with its chain of sources.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        // Many errors already include their source in their message.
-        let cause = error.to_string();
-        if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
-        }
-        source = error.source();
-    }
-    text
-}
+pub(crate) use quorate_core::driver::internal::chain;
 
 /// Extracts the message from a panic payload.
 pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
