@@ -98,3 +98,8 @@ pub use options::{Identity, Options};
 pub use quorate_core::Reclaimed;
 pub use snapshots::{RedbSnapshotReader, RedbSnapshotWriter, RedbSnapshots, SnapshotFiles};
 pub use store::RedbStore;
+
+/// Compiles the code in the guide to event loops.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/event-loop.md")]
+struct EventLoopGuide;

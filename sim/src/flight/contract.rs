@@ -66,23 +66,36 @@ pub(super) fn reused_incarnation(n: u64, incarnation: u64) -> Broken {
 #[cfg(test)]
 mod tests {
     use quorate_core::{
-        Action, Config, Incarnation, Index, Membership, NodeId, Proposal, Recovered, Token,
+        Action, Config, HardState, Incarnation, Index, Loaded, Membership, NodeId, Proposal, Recovered, Term,
+        TermStart, Token, Write,
         recording::{Payloads, Recorded},
     };
 
     use super::*;
     use crate::flight::{FlightError, replay};
 
-    /// Steps an input, and performs the writes and applies that follow.
+    /// Steps an input, and performs the actions that follow. Its store has lost every old entry.
     fn drive(raft: &mut Recorded, input: Input) {
         let _rejected = raft.step(Instant(1), input);
         while let Some(action) = raft.poll() {
             match action {
                 Action::Write(write) => drive(raft, Input::Persisted(write.into_receipt())),
+                Action::Load(load) => drive(raft, Input::Loaded { id: load.id, result: Loaded::Compacted }),
                 Action::Apply(apply) => drive(raft, Input::Applied { up_to: apply.last() }),
                 _ => {}
             }
         }
+    }
+
+    /// Proposes a command, and returns its write without performing it.
+    fn next_write(raft: &mut Recorded, token: u64) -> Write {
+        raft.step(Instant(1), Input::Propose(Proposal::one(Token(token), b"word"))).unwrap();
+        let actions: Vec<_> = std::iter::from_fn(|| raft.poll()).collect();
+        let mut writes = actions.into_iter().filter_map(|action| match action {
+            Action::Write(write) => Some(write),
+            _ => None,
+        });
+        writes.next().unwrap()
     }
 
     fn propose() -> Input {
@@ -91,9 +104,17 @@ mod tests {
 
     /// Records each start of node 1 from an empty store, and returns the breach that the replay finds.
     fn breach(voters: u64, starts: u64, driver: impl Fn(&mut Recorded)) -> Option<String> {
+        breach_from(&fresh(voters), starts, driver)
+    }
+
+    fn fresh(voters: u64) -> Recovered {
+        Recovered::fresh(Incarnation(1), Membership::of_voters((1..=voters).map(NodeId)))
+    }
+
+    fn breach_from(recovered: &Recovered, starts: u64, driver: impl Fn(&mut Recorded)) -> Option<String> {
         let dir = tempfile::tempdir().unwrap();
         for unix_us in 0..starts {
-            let recovered = Recovered::fresh(Incarnation(1), Membership::of_voters((1..=voters).map(NodeId)));
+            let recovered = recovered.clone();
             let config = Config::new(NodeId(1));
             let mut raft = Recorded::new(config, recovered, Instant(0), unix_us, Payloads::Kept).unwrap();
             let head = raft.take_bytes();
@@ -125,7 +146,19 @@ mod tests {
         assert_eq!(breach(3, 1, never_ticks).unwrap(), "rule 1");
         assert_eq!(breach(1, 1, |raft| raft.step(Instant(0), Input::Tick).unwrap()).unwrap(), "rule 1");
         assert_eq!(breach(1, 1, |raft| drive(raft, Input::Applied { up_to: Index(1) })).unwrap(), "rule 4");
+        let drops_a_receipt = |raft: &mut Recorded| {
+            let [_dropped, second] = [2, 3].map(|token| next_write(raft, token));
+            drive(raft, Input::Persisted(second.into_receipt()));
+        };
+        assert_eq!(breach(1, 1, drops_a_receipt).unwrap(), "rule 6");
         assert_eq!(breach(1, 2, |_| {}).unwrap(), "rule 7");
+        let with_an_entry = Recovered {
+            hard_state: HardState { term: Term(1), vote: None },
+            terms: vec![TermStart { first: Index(1), term: Term(1) }],
+            last: Index(1),
+            ..fresh(1)
+        };
+        assert_eq!(breach_from(&with_an_entry, 1, |_| {}).unwrap(), "rule 10");
         assert_eq!(breach(1, 1, |raft| drive(raft, Input::Applied { up_to: Index(3) })).unwrap(), "rule 12");
         let reuses_a_token =
             |raft: &mut Recorded| (0..2).for_each(|_| raft.step(Instant(1), propose()).unwrap());

@@ -4,5 +4,6 @@
 
 mod cluster;
 mod damage;
+mod driver;
 mod notes;
 mod tamper;
