@@ -14,12 +14,15 @@
 (* is committed, and in a snapshot.  Messages are never taken out of       *)
 (* `msgs`, so each may arrive late, twice, in any order, or never.         *)
 (*                                                                         *)
+(* safety.tla states the properties that these rules give.                 *)
+(*                                                                         *)
 (* Left out: time (timeouts, stickiness, leases), reads, what commands     *)
 (* say, how a leader finds out where logs agree (nextIndex).               *)
 (***************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets
 
 CONSTANTS Server,     \* The ids of all nodes that there ever are: 1..n.
+          Founding,   \* The membership with which the cluster is created.
           AsksFirst   \* TRUE if there is a pre-vote before each election.
 
 VARIABLES
@@ -31,11 +34,13 @@ VARIABLES
     votes, round,     \* Who has said yes, and to which pre-vote's question.
     match,            \* For a leader: what each other has, durably.
     disk, queue,      \* [term, vote, log]: what is durable; writes under way.
+    applied,          \* What the state machine has got, and may keep across a crash.
     msgs              \* All messages ever sent.
 
 hard   == <<term, vote>>
 ballot == <<votes, round>>
-stored == <<disk, queue>>
+stored == <<disk, queue, applied>>
+vars   == <<hard, role, log, commit, agreed, ballot, match, stored, msgs>>
 
 Max(a, b) == IF a > b THEN a ELSE b
 Min(a, b) == IF a < b THEN a ELSE b
@@ -63,6 +68,7 @@ UpToDate(a, b) == a[1] > b[1] \/ (a[1] = b[1] /\ a[2] >= b[2])
 
 (* Memberships: [new, old, learners]; `old` is empty unless it is joint.   *)
 Voters(C) == C.new \cup C.old
+Members(C) == Voters(C) \cup C.learners
 IsMajority(S, V) == 2 * Cardinality(S \cap V) > Cardinality(V)
 IsQuorum(S, C) == IsMajority(S, C.new) /\ (C.old = {} \/ IsMajority(S, C.old))
 \* May D follow C?  Any two quorums meet.
@@ -74,22 +80,26 @@ Follows(C, D) ==
 (* What the disk bears out.                                                *)
 TermIsDurable(i) == disk[i].term = term[i]
 VoteIsDurable(i, j) == disk[i].term = term[i] /\ disk[i].vote = j
-LogIsDurable(i, n) ==
-    LET d == disk[i].log  l == log[i]
-    IN  /\ n <= Last(d)
-        /\ n < d.base \/ n < l.base \/ TermAt(d, n) = TermAt(l, n)
+\* Does log d have the entries of l up to n?  Of those that l has compacted, only its base can tell.
+IsIn(d, l, n) == LET k == Max(n, l.base) IN Has(d, <<TermAt(l, k), k>>)
+LogIsDurable(i, n) == IsIn(disk[i].log, log[i], n)
 Image(i) == [term |-> term[i], vote |-> vote[i], log |-> log[i]]
 
 \* A log whose membership C was there from the beginning.
 Empty(C) == [base |-> 0, baseTerm |-> 0, terms |-> <<>>, members |-> {[at |-> 0, who |-> C]}]
 
+\* The founders all have the same membership. A node that joins later may have
+\* any that excludes it, so that it cannot lead before it has the cluster's log.
+IsInitial(i, C) == IF i \in Members(Founding) THEN C = Founding ELSE i \notin Members(C)
+
 Init ==
     /\ \A i \in DOMAIN term :
         /\ term[i] = 0 /\ vote[i] = 0 /\ role[i] = "follower"
         /\ log[i] = Empty(InForce(log[i]))
+        /\ IsInitial(i, InForce(log[i]))
         /\ commit[i] = 0 /\ agreed[i] = 0 /\ votes[i] = {} /\ round[i] = <<0, 0>>
         /\ match[i] = [j \in Server |-> 0]
-        /\ disk[i] = Image(i) /\ queue[i] = <<>>
+        /\ disk[i] = Image(i) /\ queue[i] = <<>> /\ applied[i] = 0
     /\ msgs = {}
 
 ----------------------------------------------------------------------------
@@ -98,22 +108,31 @@ Init ==
 \* What is in memory is to be durable.
 Issue(i) ==
     /\ queue' = [queue EXCEPT ![i] = Append(@, Image(i))]
-    /\ UNCHANGED <<hard, role, log, commit, agreed, ballot, match, disk, msgs>>
+    /\ UNCHANGED <<hard, role, log, commit, agreed, ballot, match, disk, applied, msgs>>
 
 \* The oldest write is done.
 Persist(i) ==
     /\ queue[i] # <<>>
     /\ disk' = [disk EXCEPT ![i] = Head(queue[i])] /\ queue' = [queue EXCEPT ![i] = Tail(@)]
-    /\ UNCHANGED <<hard, role, log, commit, agreed, ballot, match, msgs>>
+    /\ UNCHANGED <<hard, role, log, commit, agreed, ballot, match, applied, msgs>>
 
-\* A process begins, from its disk; a crash has lost the rest.  What was committed it may have to learn again, from n on.
+\* Entries go to the state machine once they are committed, and no crash can take them from the log.
+Apply(i, n) ==
+    /\ n > applied[i] /\ n <= commit[i]
+    /\ LogIsDurable(i, n)
+    /\ \A k \in DOMAIN queue[i] : IsIn(queue[i][k].log, log[i], n)
+    /\ applied' = [applied EXCEPT ![i] = n]
+    /\ UNCHANGED <<hard, role, log, commit, agreed, ballot, match, disk, queue, msgs>>
+
+\* A process begins, from its disk; a crash has lost the rest.  It knows only as much to be committed as its
+\* snapshot or its state machine has. Beyond that, the disk may hold entries that the leader had replaced in memory.
 Restart(i, n) ==
-    /\ n <= Max(commit[i], disk[i].log.base)
+    /\ n <= Max(applied[i], disk[i].log.base)
     /\ term' = [term EXCEPT ![i] = disk[i].term] /\ vote' = [vote EXCEPT ![i] = disk[i].vote]
     /\ log' = [log EXCEPT ![i] = disk[i].log] /\ commit' = [commit EXCEPT ![i] = n]
     /\ role' = [role EXCEPT ![i] = "follower"] /\ agreed' = [agreed EXCEPT ![i] = 0]
     /\ votes' = [votes EXCEPT ![i] = {}] /\ queue' = [queue EXCEPT ![i] = <<>>]
-    /\ UNCHANGED <<round, match, disk, msgs>>
+    /\ UNCHANGED <<round, match, disk, applied, msgs>>
 
 \* What is committed and durable may be forgotten: a snapshot has it.
 Compact(i, n) ==
@@ -204,9 +223,9 @@ BecomeLeader(i) ==
 ----------------------------------------------------------------------------
 (* A leader.                                                               *)
 
-\* One entry more, a command or its first.
+\* One entry more, a command or the first of its term. The first of the log is a membership.
 ClientRequest(i) ==
-    /\ role[i] = "leader"
+    /\ role[i] = "leader" /\ Last(log[i]) > 0
     /\ log' = [log EXCEPT ![i] = With(@, term[i], {})]
     /\ UNCHANGED <<hard, role, commit, agreed, ballot, match, stored, msgs>>
 
@@ -228,7 +247,7 @@ CountAck(i, m) ==
 
 \* An entry of its own term is committed once a quorum has it durably; its own log counts as far as it is durable.
 AdvanceCommit(i, n) ==
-    /\ role[i] = "leader" /\ n > commit[i] /\ n <= Last(log[i])
+    /\ role[i] = "leader" /\ n > commit[i] /\ n \in log[i].base..Last(log[i])
     /\ TermAt(log[i], n) = term[i]
     /\ LET others == {j \in Server \ {i} : match[i][j] >= n}
            self == IF LogIsDurable(i, n) THEN {i} ELSE {}
@@ -251,7 +270,8 @@ Carries(m, n) == IF n = m.prev[2] THEN m.prev[1] ELSE m.terms[n - m.prev[2]]
 \* Entry n is not the leader's, and all before it are: it goes, and what comes after.
 Truncate(i, m, n) ==
     /\ FromLeader(i, m, "Append") /\ Has(log[i], m.prev)
-    /\ n > commit[i] /\ n > m.prev[2] /\ n <= Min(Last(log[i]), End(m)[2])
+    /\ n > commit[i] /\ n > log[i].base
+    /\ n > m.prev[2] /\ n <= Min(Last(log[i]), End(m)[2])
     /\ Has(log[i], <<Carries(m, n - 1), n - 1>>)
     /\ Carries(m, n) # TermAt(log[i], n)
     /\ log' = [log EXCEPT ![i] = UpTo(@, n - 1)]
@@ -363,7 +383,7 @@ SendOther(i, m) == Says(i, m, "Other") /\ TermIsDurable(i) /\ Sent(m)
 ----------------------------------------------------------------------------
 \* One of these, with a node, a message, an index, a membership and a question's id.
 Take(i, m, n, C, id) ==
-    \/ Issue(i) \/ Persist(i) \/ Restart(i, n) \/ Compact(i, n)
+    \/ Issue(i) \/ Persist(i) \/ Apply(i, n) \/ Restart(i, n) \/ Compact(i, n)
     \/ Ask(i, id) \/ Timeout(i) \/ TakeOver(i, m) \/ UpdateTerm(i, m) \/ StepDown(i)
     \/ Grant(i, m) \/ CountPreVote(i, m) \/ CountVote(i, m) \/ CountOwnVote(i) \/ BecomeLeader(i)
     \/ ClientRequest(i) \/ Reconfigure(i, C) \/ CountAck(i, m) \/ AdvanceCommit(i, n)
@@ -377,5 +397,5 @@ Take(i, m, n, C, id) ==
 CONSTANTS Message, Membership
 Next == \E i \in Server, m \in Message, n \in Nat, C \in Membership, id \in Nat \X Nat : Take(i, m, n, C, id)
 
-Spec == Init /\ [][Next]_<<hard, role, log, commit, agreed, ballot, match, stored, msgs>>
+Spec == Init /\ [][Next]_vars
 =============================================================================

@@ -19,6 +19,7 @@ StepNext == Take(node', message', index', members', id')
 
 IsIssue == Issue(node')
 IsPersist == Persist(node')
+IsApply == Apply(node', index')
 IsRestart == Restart(node', index')
 IsCompact == Compact(node', index')
 IsAsk == Ask(node', id')

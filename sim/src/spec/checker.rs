@@ -9,29 +9,44 @@ use std::{
     sync::LazyLock,
 };
 
+use quorate_core::Membership;
+
 use tla_eval::{Evaluator, Spec, State, Value};
 
-use super::value::{int, pair, record};
+use super::value::{int, membership_value, pair, record};
 use crate::check::violation::{Broken, Verdict};
 
 const STEPS: &str = include_str!("../../spec/steps.tla");
-const QUORATE: &str = include_str!("../../spec/quorate.tla");
+pub(super) const QUORATE: &str = include_str!("../../spec/quorate.tla");
 
 /// The parsed specification.
 static SPEC: LazyLock<Result<Spec, String>> =
-    LazyLock::new(|| Spec::parse(&in_one_module()).map_err(|error| error.to_string()));
+    LazyLock::new(|| Spec::parse(&merge(QUORATE, STEPS)).map_err(|error| error.to_string()));
 
-/// Merges the two modules, because tla-eval 0.2 resolves the names in an argument in the callee's module.
-fn in_one_module() -> String {
+/// Merges `quorate` with a module that extends it, because tla-eval 0.2 resolves the names in an argument in the callee's module.
+pub(super) fn merge(quorate: &str, extension: &str) -> String {
     let end = |line: &&str| line.starts_with("====");
-    let quorate = QUORATE.lines().take_while(|line| !end(line));
-    let steps = STEPS.lines().skip_while(|line| *line != "EXTENDS quorate").skip(1);
-    quorate.chain(steps).collect::<Vec<_>>().join("\n")
+    let quorate = quorate.lines().take_while(|line| !end(line));
+    let extension = extension.lines().skip_while(|line| *line != "EXTENDS quorate").skip(1);
+    quorate.chain(extension).collect::<Vec<_>>().join("\n")
+}
+
+/// Returns the values of the specification's constants.
+pub(super) fn constants(slots: usize, asks_first: bool, founding: &Membership) -> BTreeMap<String, Value> {
+    BTreeMap::from([
+        ("Server".to_owned(), Value::interval(1, slots as i64)),
+        ("Founding".to_owned(), membership_value(founding)),
+        ("AsksFirst".to_owned(), Value::Bool(asks_first)),
+        ("Message".to_owned(), Value::set([])),
+        ("Membership".to_owned(), Value::set([])),
+    ])
 }
 
 /// The variables that have a part for each node.
-pub(super) const VARIABLES: [&str; 12] =
-    ["term", "vote", "role", "log", "commit", "agreed", "votes", "round", "match", "disk", "queue", "msgs"];
+pub(super) const VARIABLES: [&str; 13] = [
+    "term", "vote", "role", "log", "commit", "agreed", "votes", "round", "match", "disk", "queue", "applied",
+    "msgs",
+];
 
 /// The action that a step claims to be, with its parameters.
 #[derive(Clone, Debug)]
@@ -101,14 +116,9 @@ pub(super) struct Checker {
 }
 
 impl Checker {
-    pub(super) fn new(slots: usize, asks_first: bool) -> Result<Self, Broken> {
+    pub(super) fn new(slots: usize, asks_first: bool, founding: &Membership) -> Result<Self, Broken> {
         let spec = SPEC.as_ref().map_err(|error| Broken("spec", error.clone()))?;
-        let constants = BTreeMap::from([
-            ("Server".to_owned(), Value::interval(1, slots as i64)),
-            ("AsksFirst".to_owned(), Value::Bool(asks_first)),
-            ("Message".to_owned(), Value::set([])),
-            ("Membership".to_owned(), Value::set([])),
-        ]);
+        let constants = constants(slots, asks_first, founding);
         let evaluator = Evaluator::new(spec, constants).map_err(|error| Broken("spec", error.to_string()))?;
         let views = (0..slots).map(|_| View::default()).collect();
         Ok(Self { evaluator, views, sent: BTreeSet::new(), whole: false, taken: BTreeMap::new() })

@@ -11,6 +11,8 @@ mod node;
 mod tests;
 mod translate;
 mod value;
+#[cfg(test)]
+mod walk;
 
 use std::{
     collections::BTreeMap,
@@ -78,7 +80,8 @@ pub fn run_against_spec(options: &Options) -> Result<Held, Violation> {
 pub fn hold(options: &Options, most_steps: u64, whole: bool) -> Result<Held, Violation> {
     let violation = |Broken(invariant, what)| Violation { invariant, seed: options.seed, at: 0, what };
     let (plan, _) = Plan::draw(options, &Custom::default());
-    let mut checker = Checker::new(plan.setup.slots, plan.setup.config.pre_vote).map_err(violation)?;
+    let mut checker = Checker::new(plan.setup.slots, plan.setup.config.pre_vote, &plan.setup.membership)
+        .map_err(violation)?;
     checker.whole = whole;
     let mut translator = Translator::new(plan.setup.slots, plan.setup.config.pre_vote, most_steps);
     translator.checker = Some(checker);

@@ -72,6 +72,8 @@ pub(super) struct Node {
     pub(super) disk: Image,
     /// Pending writes.
     pub(super) queue: VecDeque<Image>,
+    /// The highest index that the state machine has got, in any run.
+    pub(super) applied: u64,
 }
 
 impl Node {
@@ -91,6 +93,7 @@ impl Node {
             matches: vec![0; slots],
             nexts: vec![1; slots],
             queue: VecDeque::new(),
+            applied: 0,
         }
     }
 
@@ -124,6 +127,7 @@ impl Node {
             "votes" => Value::set(self.votes.iter().map(|id| int(*id))),
             "round" => pair(self.round.0, self.round.1),
             "match" => ints(&self.matches),
+            "applied" => int(self.applied),
             "disk" => self.disk.value(),
             _ => Value::Seq(self.queue.iter().map(Image::value).collect()),
         };

@@ -55,8 +55,8 @@ fn vote(last: LogId) -> Value {
 
 /// Is it a step from `before` to what `change` makes of it?
 fn verdict(before: Node, event: &Event, sent: bool, change: impl FnOnce(&mut Node)) -> Verdict {
-    let parts = |node: &Node| VARIABLES[..11].iter().map(|variable| node.part(variable)).collect::<Vec<_>>();
-    let mut checker = Checker::new(3, true)?;
+    let parts = |node: &Node| VARIABLES[..12].iter().map(|variable| node.part(variable)).collect::<Vec<_>>();
+    let mut checker = Checker::new(3, true, &Membership::of_voters((1..=3).map(NodeId)))?;
     let known: Vec<Value> = event.message.iter().filter(|_| sent).cloned().collect();
     checker.put(1, parts(&before), &known);
     let mut after = before;
@@ -288,6 +288,59 @@ fn restart_recovers_only_durable_state() {
         node.disk.term = 7;
         node.queue.clear();
     });
+}
+
+/// Its disk has entry 3 of term 2, which the leader has replaced and committed.
+fn with_stale_disk() -> Node {
+    let mut node = node();
+    node.log.truncate(3);
+    node.log.push(&Entry { term: 3, hash: 0, membership: None });
+    node.commit = 3;
+    node
+}
+
+#[test]
+fn an_entry_is_applied_only_once_no_crash_can_replace_it() {
+    let apply = |index| Event::new("Apply", 1).at(index);
+    allowed(with_stale_disk(), apply(2), |node| node.applied = 2);
+    refused("LogIsDurable", with_stale_disk(), apply(3), |node| node.applied = 3);
+    refused("n <= commit", node(), apply(2), |node| node.applied = 2);
+
+    let mut overwritten = durable(with_stale_disk());
+    overwritten.queue.push_back(node().disk);
+    refused("IsIn(queue", overwritten, apply(3), |node| node.applied = 3);
+}
+
+#[test]
+fn a_snapshot_in_memory_does_not_make_the_entries_below_it_durable() {
+    let says = event("SendAppended", &message(1, 2, 3, Body::Appended { up_to: Index(3) }));
+    let installed = || {
+        let mut node = Node { agreed: 5, commit: 5, ..node() };
+        node.log.install(5, 3, Membership::of_voters((1..=3).map(NodeId)), None);
+        node
+    };
+    refused("LogIsDurable", installed(), says.clone(), |_| {});
+    allowed(durable(installed()), says, |_| {});
+}
+
+#[test]
+fn restart_keeps_no_commit_index_over_a_stale_entry() {
+    let restart = |index| Event::new("Restart", 1).at(index);
+    let restarts = |commit| move |node: &mut Node| (node.log, node.commit) = (node.disk.log.clone(), commit);
+    allowed(Node { applied: 2, ..with_stale_disk() }, restart(2), restarts(2));
+    refused("applied[i]", Node { applied: 2, ..with_stale_disk() }, restart(3), restarts(3));
+}
+
+#[test]
+fn founders_share_their_membership_and_a_later_node_is_not_in_its_own() {
+    let of = |voters: &[u64]| Membership::of_voters(voters.iter().copied().map(NodeId));
+    let is_initial = |id, voters: &[u64]| {
+        let node = Node::new(id, 4, of(voters));
+        let parts = VARIABLES[..12].iter().map(|variable| node.part(variable)).collect();
+        Checker::new(4, true, &of(&[1, 2, 3])).unwrap().begin(id, parts).is_ok()
+    };
+    assert!(is_initial(1, &[1, 2, 3]) && is_initial(4, &[1, 2, 3]) && is_initial(4, &[2]));
+    assert!(!is_initial(1, &[1]) && !is_initial(4, &[4]) && !is_initial(4, &[1, 2, 3, 4]));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! One step of a core becomes several, such as a term update, a truncation, three appends, a commit and some
 //! sends. They are derived from the input and the node's resulting state, and must end in exactly that state.
 
-use quorate_core::{Body, HardState, Membership, Message, Raft, Rebase, RoleKind, Write};
+use quorate_core::{Action, Body, HardState, Membership, Message, Raft, Rebase, RoleKind, Write};
 use tla_eval::Value;
 
 use super::{
@@ -167,10 +167,25 @@ impl Translator {
             self.take(slot, &event, ["queue"])?;
         }
         self.compare(slot, raft, &shown, !writes.is_empty())?;
+        self.applies(slot, step.actions)?;
         if let Some(exporter) = &mut self.exporter {
             exporter.received(self.at, step, &self.nodes)?;
         }
         self.forget(slot)
+    }
+
+    /// Translates the entries that go to the state machine. The export leaves them out.
+    fn applies(&mut self, slot: usize, actions: &[Action]) -> Verdict {
+        let node = &mut self.nodes[slot];
+        let handed = actions.iter().filter_map(|action| match action {
+            Action::Apply(apply) => Some(apply.last().0),
+            _ => None,
+        });
+        let Some(index) = handed.max().filter(|index| *index > node.applied) else { return Ok(()) };
+
+        node.applied = index;
+        let event = Event::new("Apply", node.id).at(index);
+        self.checker.as_mut().map_or(Ok(()), |checker| checker.take(&event, node.parts(["applied"])))
     }
 
     fn heard<'a>(&self, step: &Step<'a>) -> Option<Heard<'a>> {

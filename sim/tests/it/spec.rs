@@ -27,7 +27,7 @@ fn all_profiles_conform_to_the_specification() {
         }
         taken.extend(held.actions.into_keys());
     }
-    assert_eq!(taken.len(), 35, "{taken:?}");
+    assert_eq!(taken.len(), 36, "{taken:?}");
 }
 
 /// The fast check evaluates one action on one node and one message. Evaluating all of `Next` on the whole state must
