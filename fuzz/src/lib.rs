@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::{Action, wire};
+use quorate_core::{Action, driver::Packet, wire};
 use quorate_sim::Schedule;
 
 mod choices;
@@ -23,11 +23,17 @@ pub use store::{contents, store};
 #[path = "../../core/tests/common/chaos.rs"]
 pub mod chaos;
 
-/// Decodes the input as a frame. It must be rejected, or round-trip.
+/// Decodes the input as a driver's packet, and as a frame. It must be rejected, or round-trip.
 ///
 /// # Panics
-/// If an accepted frame does not round-trip.
+/// If an accepted packet or frame does not round-trip.
 pub fn wire(bytes: &[u8]) {
+    if let Ok(packet) = Packet::decode(bytes) {
+        let mut encoded = Vec::new();
+        packet.encode(&mut encoded);
+        assert_eq!(Packet::decode(&encoded), Ok(packet));
+    }
+
     let Ok(message) = wire::decode(bytes) else { return };
     assert_eq!(message.validate(), Ok(()));
     let frame = wire::encode(&message).into_bytes();

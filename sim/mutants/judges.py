@@ -1,15 +1,12 @@
 """The test suites that must detect mutants."""
 
-import contextlib
 import dataclasses
 import functools
 import json
 import os
 import re
-import socket
 import subprocess
 import tempfile
-import time
 from collections.abc import Sequence
 from typing import Protocol
 
@@ -155,46 +152,22 @@ class Simulator:
         return violation(build, tuple(flags), seeds if build.selected else CONTROL_SEEDS)
 
 
-@functools.cache
-def replay_event_loop(build: Build) -> subprocess.CompletedProcess[str]:
-    """Runs three nodes of the example twice, with a client, and replays their recordings."""
-    with contextlib.ExitStack() as stack:
-        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
-        nodes = ",".join(f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners)
-    with tempfile.TemporaryDirectory() as folder:
-        stores = {node: f"{folder}/{node}" for node in "123"}
-        for node, store in stores.items():
-            execute(build, "event_loop", [nodes, "init", node, store], seconds=60).check_returncode()
-        for _ in range(2):
-            with contextlib.ExitStack() as stack:
-                for node, store in stores.items():
-                    command = [str(build.folder / "event_loop"), nodes, "run", node, store]
-                    process = subprocess.Popen(command, env=environment(build), stdout=subprocess.DEVNULL)
-                    stack.enter_context(process)
-                    stack.callback(process.kill)
-                for _ in range(4):
-                    # A faulty cluster may never reply.
-                    with contextlib.suppress(subprocess.TimeoutExpired):
-                        execute(build, "event_loop", [nodes, "register"], seconds=5)
-                    time.sleep(0.75)
-        # Built apart from the example: selecting an example enables dev-dependencies, and so every feature.
-        simulator = ["cargo", "run", "--quiet", "-p", "quorate-sim", "--no-default-features", "--"]
-        command = [*simulator, "flight", *stores.values()]
-        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=1800, check=False)
-
-
-class Flight:
-    """`quorate-sim flight` on recordings of the `event_loop` example. It must name the mutant's `rule`."""
+class Fuzz:
+    """An input that the `cluster` fuzz target found with the mutant. It must still cause a violation."""
 
     def judges(self, mutant: Mutant) -> bool:
-        return "rule" in mutant.header
+        return "input" in mutant.header
 
     def cargo(self, mutants: Sequence[Mutant]) -> list[str]:
-        return ["build", "-p", "quorate-storage-redb", "--example", "event_loop"]
+        return ["build", "--release", "-p", "quorate-sim", "--no-default-features"]
 
     def failure(self, build: Build, mutant: Mutant) -> str | None:
-        done = replay_event_loop(build)
-        if not build.selected:
-            return done.stdout + done.stderr if done.returncode else None
-        named = re.search(f"rule {mutant.header['rule']}: .*", done.stdout + done.stderr)
-        return named[0] if named and done.returncode == 1 else None
+        path = ROOT / "fuzz/corpus/cluster" / mutant.header["input"]
+        with tempfile.TemporaryDirectory() as folder:
+            arguments = ["draw", str(path), "--out", f"{folder}/schedule.jsonl"]
+            done = execute(build, "quorate-sim", arguments, seconds=60)
+        if done.returncode not in (0, 1):
+            raise SystemExit(f"`quorate-sim draw {path}` failed:\n{done.stderr}")
+
+        found = re.search("^VIOLATION: (.*)", done.stdout, re.MULTILINE)
+        return found[1] if found else None

@@ -6,7 +6,7 @@ import re
 
 HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
-KEYS = {"name", "file", "tests", "test", "rule", "catchers", "profile", "workload", "stack", "seeds"}
+KEYS = {"name", "file", "tests", "test", "input", "catchers", "profile", "workload", "stack", "seeds"}
 
 
 @dataclasses.dataclass(eq=False)

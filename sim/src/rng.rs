@@ -31,8 +31,8 @@ pub(crate) enum Purpose {
     Origin = 16,
     /// Faults that aim at races. With this stream, no regression seed has them.
     Races = 83,
-    /// Whether messages are screened. With this stream, those of no regression seed are.
-    Screen = 106,
+    /// Whether the nodes run a driver. With this stream, those of no regression seed do.
+    Driven = 106,
 }
 
 /// xoshiro256++ (Blackman, Vigna), seeded by splitmix64.

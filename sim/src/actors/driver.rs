@@ -36,6 +36,9 @@ impl World {
     /// Schedules the effects of a step. The process sometimes crashes partway through.
     pub(crate) fn follow_up(&mut self, slot: usize) -> Verdict {
         self.hear()?;
+        for (to, nth) in std::mem::take(&mut self.cluster.outcome.greetings) {
+            self.send_greeting(slot, to, nth);
+        }
         let Outcome { sends, wrote, work, loads, transfers, .. } = &mut self.cluster.outcome;
         let (wrote, work) = (*wrote, *work);
         let (mut sends, loads, mut transfers) =
@@ -58,7 +61,7 @@ impl World {
         }
         if crash {
             self.cluster.counts.bump(Count::CrashesAtAction);
-            let waiting = self.cluster.nodes[slot].process.as_ref().map_or(0, |process| process.writes.len());
+            let waiting = self.cluster.nodes[slot].unsynced();
             let issued = waiting - usize::from(wrote && waiting > 0 && self.driver_rng.chance(0.5));
             let kept = self.driver_rng.index(issued + 1);
             self.crash_keeping(slot, kept)?;
@@ -107,11 +110,11 @@ impl World {
         let stall = self.faulty && self.disk_rng.chance(self.plan.disk_stall);
         let mut delay = 20 + self.disk_rng.exponential(self.plan.disk_mean) + self.sync_lag(slot);
         let host = &mut self.hosts[slot];
-        let Some(process) = &self.cluster.nodes[slot].process else { return };
-        if host.syncing > 0 || process.writes.is_empty() {
+        let unsynced = self.cluster.nodes[slot].unsynced();
+        if host.syncing > 0 || unsynced == 0 {
             return;
         }
-        host.syncing = if group { process.writes.len() } else { 1 };
+        host.syncing = if group { unsynced } else { 1 };
         host.syncs += 1;
         let number = host.syncs;
         if stall {

@@ -5,6 +5,7 @@
 
 pub(crate) mod background;
 pub(crate) mod clients;
+mod connections;
 pub(crate) mod driver;
 pub(crate) mod faults;
 pub(crate) mod network;

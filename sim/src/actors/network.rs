@@ -99,6 +99,23 @@ impl Network {
         Ok(lost)
     }
 
+    /// Returns the times at which the copies of a driver's greeting arrive.
+    pub(crate) fn arrivals(&mut self, now: u64, from: usize, to: usize, plan: &Plan) -> Vec<u64> {
+        let sent = now.max(self.clogged[from * self.nodes + to]);
+        let copies = 1 + usize::from(self.rng.chance(plan.duplicate));
+
+        let mut arrivals = Vec::new();
+        for _ in 0..copies {
+            if !self.rng.chance(plan.loss) {
+                arrivals.push(sent + self.delay(plan));
+            }
+        }
+        if self.rng.chance(plan.replay) {
+            arrivals.push(sent + self.rng.below(10 * plan.election()));
+        }
+        arrivals
+    }
+
     /// Sometimes weakens a conflict hint, as another release might.
     fn make_vague(&mut self, mut envelope: Envelope, plan: &Plan, counts: &mut Counts) -> Envelope {
         if matches!(envelope.message.body, Body::Conflict { .. }) && self.rng.chance(plan.vague) {

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use quorate_core::{
     Few, HardState, Incarnation, Index, Load, Loaded, LogId, Membership, Rebase, Recovered, Run, Snapshot,
     TermStart, Write,
+    driver::{History, Position},
 };
 
 use crate::{
@@ -35,7 +36,7 @@ pub(crate) struct SyncFailed;
 /// Number of writes that a faulty disk can roll back.
 const PAST: usize = 64;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Disk {
     pub(crate) hard_state: HardState,
     base: LogId,
@@ -48,6 +49,11 @@ pub(crate) struct Disk {
     incarnation: u64,
     /// The index up to which the applied state is durable.
     pub(crate) applied: u64,
+    /// What a driver stores besides the log.
+    pub(crate) commit_hint: Index,
+    history: Option<History>,
+    /// Every position that the history has had.
+    positions: Vec<Position>,
     rotten: bool,
     /// The next sync fails.
     fails: bool,
@@ -57,7 +63,7 @@ pub(crate) struct Disk {
     past: Option<VecDeque<Past>>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Past {
     hard_state: HardState,
     /// The previous log base and snapshots, if the write moved the base.
@@ -79,6 +85,9 @@ impl Disk {
             staged: Vec::new(),
             incarnation: 0,
             applied: 0,
+            commit_hint: Index(0),
+            history: None,
+            positions: Vec::new(),
             rotten: false,
             fails: false,
             failed: false,
@@ -177,6 +186,22 @@ impl Disk {
         }
         let run = self.log.get(self.log.partition_point(|run| run.last() < index))?;
         (run.first() <= index).then_some(run.term())
+    }
+
+    // ---- a driver's history ----
+
+    pub(crate) fn history(&self) -> History {
+        self.history.clone().unwrap_or_default()
+    }
+
+    pub(crate) fn set_history(&mut self, history: History) {
+        self.positions.extend(history.position());
+        self.history = Some(history);
+    }
+
+    /// Returns whether the history on this disk was ever at `position`.
+    pub(crate) fn has_had(&self, position: Position) -> bool {
+        self.positions.contains(&position)
     }
 
     // ---- snapshots ----

@@ -27,20 +27,13 @@ impl Cluster {
 
     /// Persists the `count` oldest writes in one commit, and reports them to the core.
     pub(super) fn persist(&mut self, slot: usize, now: Instant, count: usize) -> Verdict {
-        let node = &mut self.nodes[slot];
-        let Some(process) = &mut node.process else { return Ok(()) };
-        let count = count.min(process.writes.len());
-        let Ok(done) = node.disk.commit(&process.writes.make_contiguous()[..count]) else {
-            return self.storage_failed(slot, now);
-        };
-        done?;
-        let writes: Vec<Write> = process.writes.drain(..count).collect();
-        let failed = self.nodes[slot].disk.has_failed();
-        ensure!(!failed, "D4", "node {}'s store commits {count} writes after a sync has failed", slot + 1);
+        if self.setup.driven {
+            return self.persist_driven(slot, now, count);
+        }
+        let Some(writes) = self.commit(slot, count)? else { return self.storage_failed(slot, now) };
+
         let mut merged: Option<Receipt> = None;
-        for write in writes {
-            self.note_durable(slot, &write)?;
-            let receipt = write.into_receipt();
+        for receipt in writes.into_iter().map(Write::into_receipt) {
             merged = Some(match merged {
                 None => receipt,
                 Some(before) => Receipt::merge(before, receipt)
@@ -51,6 +44,21 @@ impl Cluster {
             Some(receipt) => self.step(slot, now, 0, Input::Persisted(receipt)),
             None => Ok(()),
         }
+    }
+
+    /// Commits the `count` oldest writes and returns them, or `None` if the sync fails.
+    pub(super) fn commit(&mut self, slot: usize, count: usize) -> Result<Option<Vec<Write>>, Broken> {
+        let node = &mut self.nodes[slot];
+        let Some(process) = &mut node.process else { return Ok(Some(Vec::new())) };
+        let count = count.min(process.writes.len());
+        let Ok(done) = node.disk.commit(&process.writes.make_contiguous()[..count]) else { return Ok(None) };
+        done?;
+
+        let writes: Vec<Write> = process.writes.drain(..count).collect();
+        let failed = node.disk.has_failed();
+        ensure!(!failed, "D4", "node {}'s store commits {count} writes after a sync has failed", slot + 1);
+        writes.iter().try_for_each(|write| self.note_durable(slot, write))?;
+        Ok(Some(writes))
     }
 
     /// Fails the sync of a commit of `count` writes.
@@ -66,6 +74,10 @@ impl Cluster {
     fn storage_failed(&mut self, slot: usize, now: Instant) -> Verdict {
         self.ghost.on_disk_failed(slot);
         self.step(slot, now, 0, Input::StorageFailed)?;
+        self.check_all_resolved(slot)
+    }
+
+    pub(super) fn check_all_resolved(&self, slot: usize) -> Verdict {
         let life = self.nodes[slot].life;
         self.ghost.all_resolved(|other| (other == slot).then_some(life))
     }

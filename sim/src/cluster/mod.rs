@@ -5,12 +5,13 @@
 
 mod clocks;
 pub(crate) mod disk;
+mod driven;
 mod invalid_input;
 mod io;
+mod lost_state;
 mod machines;
 pub(crate) mod node;
 pub(crate) mod op;
-mod screen;
 mod snapshots;
 mod step;
 mod user;
@@ -19,7 +20,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::{
     Config, Input, Instant, LoadId, LogId, Membership, Message, NodeId, Proposal, Raft, ReadKind, Rejected,
-    Token, Tokens, Write,
+    Token, Tokens, Write, driver,
 };
 use serde::{Deserialize, Serialize};
 
@@ -42,9 +43,10 @@ use crate::{
     workload::Service,
 };
 use clocks::Clocks;
+use driven::{Carrier, Driven, Greeting};
+pub(crate) use lost_state::Lost;
 use machines::Reference;
 pub(crate) use machines::{Answered, Query};
-use screen::Screened;
 pub(crate) use snapshots::SnapshotTransfer;
 pub(crate) use step::{as_send, as_write, taken_tokens};
 use user::UserNodes;
@@ -83,9 +85,9 @@ pub(crate) struct Setup {
     /// The seed drew faults that aim at races. Only a rerun of the seed needs to know.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) races: bool,
-    /// Received messages pass through a [`Screened`] inbox, as they do in the runtime.
+    /// The nodes run the rules of a [`Driver`](quorate_core::driver::Driver) around their cores.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) screened: bool,
+    pub(crate) driven: bool,
 }
 
 impl Setup {
@@ -107,12 +109,16 @@ pub(crate) struct Envelope {
     pub(crate) nth: u32,
     pub(crate) vague: bool,
     pub(crate) message: Message,
+    /// Present if a driver has sent it.
+    pub(crate) carrier: Option<Box<Carrier>>,
 }
 
 /// The effects of one operation, for the caller to schedule.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
     pub(crate) sends: Vec<Envelope>,
+    /// Greetings to send, as receiver and sequence number.
+    pub(crate) greetings: Vec<(usize, u32)>,
     /// A write was issued.
     pub(crate) wrote: bool,
     /// The state machine received work.
@@ -133,9 +139,21 @@ pub(crate) struct Outcome {
 
 impl Outcome {
     fn clear(&mut self) {
-        let Self { sends, wrote, work, loads, transfers, refused, snapshot, asked, answered, resolved } =
-            self;
+        let Self {
+            sends,
+            greetings,
+            wrote,
+            work,
+            loads,
+            transfers,
+            refused,
+            snapshot,
+            asked,
+            answered,
+            resolved,
+        } = self;
         sends.clear();
+        greetings.clear();
         loads.clear();
         answered.clear();
         resolved.clear();
@@ -168,6 +186,12 @@ pub(crate) struct Cluster {
     /// The operations performed, if a schedule is being recorded.
     pub(crate) recorded: Option<Vec<Timed>>,
     transfers: BTreeMap<(usize, usize, u32), SnapshotTransfer>,
+    /// Every greeting sent, by link.
+    greetings: BTreeMap<(usize, usize), Vec<Greeting>>,
+    /// The number of drivers that have started.
+    starts: u64,
+    /// For each pair of nodes, the latest start of the second with which the first has exchanged Raft messages.
+    met: BTreeMap<(usize, usize), u64>,
     reference: Reference,
     /// Replaces `reference` and [`Node::machine`] if the user supplied a plain `StateMachine`.
     user: Option<UserNodes>,
@@ -196,6 +220,9 @@ impl Cluster {
             messages: None,
             recorded: None,
             transfers: BTreeMap::new(),
+            greetings: BTreeMap::new(),
+            starts: 0,
+            met: BTreeMap::new(),
             user: service.user.clone().map(|user| UserNodes::new(user, &setup)),
             reference: Reference::new(service, setup.sessions, setup.drift).begin_after(origin.index.0),
             clocks: Clocks::new(setup.drift),
@@ -244,6 +271,12 @@ impl Cluster {
             Op::TakeSnapshot { slot } => self.take_snapshot(slot),
             Op::SnapshotDurable { slot } => self.snapshot_durable(slot),
             Op::Forget { slot, writes } => self.forget(slot, writes),
+            Op::CopyDisk { slot } => {
+                self.copy_disk(slot);
+                Ok(())
+            }
+            Op::Wipe { slot, membership } => self.lose_state(slot, Some(membership)),
+            Op::RollBack { slot } => self.lose_state(slot, None),
             Op::Rot { slot } => {
                 self.nodes[slot].disk.rot();
                 Ok(())
@@ -290,6 +323,8 @@ impl Cluster {
             process: None,
             machine: None,
             stale: Vec::new(),
+            copy: None,
+            lost: None,
         });
         self.ghost.provision(slot, membership.clone());
         if let Some(origin) = self.setup.origin.filter(|_| slot < self.setup.nodes) {
@@ -300,6 +335,9 @@ impl Cluster {
     }
 
     fn start(&mut self, slot: usize, now: Instant) -> Verdict {
+        if self.nodes[slot].lost.is_some() {
+            return self.start_lost(slot, now);
+        }
         if self.nodes[slot].process.is_some() {
             return Ok(());
         }
@@ -320,17 +358,25 @@ impl Cluster {
         node.seen = now;
         self.trace.line(self.now, || format!("n{} starts: {recovered:?}", slot + 1));
         invalid_input::check_starts(slot + 1, &config, &recovered, now)?;
-        let screen = self.setup.screened.then(|| Screened::new(config.id, &recovered));
-        let raft = match Raft::new(config, recovered, now) {
+        let raft = match Raft::new(config.clone(), recovered.clone(), now) {
             Ok(raft) => raft,
             Err(error) => return Err(Broken("D3", format!("node {} can't start: {error}", slot + 1))),
         };
+        let mut driven = None;
+        if self.setup.driven {
+            self.starts += 1;
+            let rules =
+                driven::open(&mut node.disk, &config, self.starts, &recovered, &raft).ok_or_else(|| {
+                    Broken("fence", format!("node {} has lost nothing, but is fenced", slot + 1))
+                })?;
+            driven = Some(Driven::new(rules, self.starts));
+        }
         self.ghost.on_start(slot, &raft)?;
         self.ghost.resume_promise(slot, &raft, now);
         self.ghost.on_durable_snapshot(slot, newest)?;
         self.observe(&Observation::Started { slot, raft: &raft })?;
         let machine = (applied, self.ghost.state_at(applied).unwrap_or_default());
-        self.nodes[slot].process = Some(Process { screen, ..Process::new(raft, machine, now) });
+        self.nodes[slot].process = Some(Process { driven, ..Process::new(raft, machine, now) });
         let survived = self.setup.durable_machine && self.nodes[slot].machine.is_some() && applied > newest;
         if !resumes.unwrap_or(survived) {
             let body = self.nodes[slot].disk.newest_body(applied);
@@ -341,12 +387,16 @@ impl Cluster {
 
     /// Crashes the process. The `kept` oldest pending writes survive.
     fn crash(&mut self, slot: usize, kept: usize) -> Verdict {
+        self.nodes[slot].lost.iter_mut().for_each(Lost::crash);
         let Some(process) = self.nodes[slot].process.take() else { return Ok(()) };
         let life = self.nodes[slot].life;
         self.nodes[slot].stale.clear();
         self.nodes[slot].life += 1;
         self.counts.bump(Count::Crashes);
-        let Process { raft, writes, .. } = process;
+        let Process { raft, writes, driven, .. } = process;
+        if let Some(mut job) = driven.and_then(|driven| driven.job).filter(|_| kept > writes.len()) {
+            driven::complete(&mut self.nodes[slot].disk, &mut job)?;
+        }
         let mut writes: Vec<Write> = writes.into();
         let lost = writes.split_off(kept.min(writes.len()));
         let kept = writes.len();
@@ -419,21 +469,28 @@ impl Cluster {
     // ---- inputs ----
 
     fn input(&mut self, slot: usize, now: Instant, what: What, envelope: Option<Envelope>) -> Verdict {
+        if self.nodes[slot].lost.is_some() {
+            return self.input_lost(slot, now, &what, envelope);
+        }
         if self.nodes[slot].process.is_none() {
             return Ok(());
         }
         let life = self.nodes[slot].life;
         let asks = matches!(what, What::Read { query: Some(_), .. });
         let input = match what {
-            What::Tick => {
-                self.counts.bump(Count::Ticks);
-                Input::Tick
-            }
+            What::Tick => Input::Tick,
             What::Deliver { from, kind, ago, vague } => {
                 let Some(envelope) = envelope.or_else(|| self.fetch(from, slot, kind, ago, vague)) else {
                     return Ok(());
                 };
                 return self.receive(slot, now, envelope);
+            }
+            What::Greet { from, ago } => {
+                let Some(Greeting { packet, .. }) = self.greeting(from, slot, ago) else { return Ok(()) };
+                return self.step_driver(slot, now, driver::Input::Receive(packet));
+            }
+            What::Refused { peer } => {
+                return self.step_driver(slot, now, driver::Input::ConnectionRefused { peer });
             }
             What::Ship { from, ago } => {
                 let nth = self.nth(from, slot, Kind::InstallSnapshot, ago);

@@ -10,6 +10,8 @@ use crate::{
     cluster::{
         Query,
         disk::{Disk, StoredSnapshot},
+        driven::Driven,
+        lost_state::{DiskCopy, Lost},
     },
     workload::{Replica, State},
 };
@@ -27,11 +29,32 @@ pub(crate) struct Node {
     pub(crate) stale: Vec<Receipt>,
     /// The state machine. It survives a crash only if `Setup::durable_machine` is set.
     pub(crate) machine: Option<Box<dyn Replica>>,
+    /// The last copy of the disk.
+    pub(super) copy: Option<DiskCopy>,
+    /// Present once the node has lost state. It then takes the place of the disk and the process.
+    pub(crate) lost: Option<Lost>,
 }
 
 impl Node {
     pub(crate) fn raft(&self) -> Option<&Raft> {
         self.process.as_ref().map(|process| &process.raft)
+    }
+
+    /// Returns when the process needs its next tick.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        let Some(process) = &self.process else { return self.lost.as_ref()?.deadline() };
+        match &process.driven {
+            Some(driven) => driven.deadline(),
+            None => process.raft.deadline().map(|(at, _)| at),
+        }
+    }
+
+    /// Returns the number of writes that wait for the disk. The rest of a driver's job counts as one more.
+    pub(crate) fn unsynced(&self) -> usize {
+        let Some(process) = &self.process else {
+            return self.lost.as_ref().is_some_and(Lost::has_job).into();
+        };
+        process.writes.len() + usize::from(process.driven.as_ref().is_some_and(|driven| driven.job.is_some()))
     }
 }
 
@@ -47,7 +70,7 @@ pub(crate) enum Work {
 #[derive(Debug)]
 pub(crate) struct Process {
     pub(crate) raft: Raft,
-    pub(super) screen: Option<super::Screened>,
+    pub(super) driven: Option<Driven>,
     /// Writes that are not yet durable.
     pub(crate) writes: VecDeque<Write>,
     pub(crate) work: VecDeque<Work>,
@@ -72,7 +95,7 @@ impl Process {
             shadow: Shadow::new(&raft),
             sleep_state: SleepState::new(now),
             raft,
-            screen: None,
+            driven: None,
             writes: VecDeque::new(),
             work: VecDeque::new(),
             loads: Vec::new(),

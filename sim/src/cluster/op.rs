@@ -33,6 +33,12 @@ pub(crate) enum Op {
     SnapshotDurable { slot: usize },
     /// Loses the newest acknowledged writes. Used only by profiles that are expected to fail.
     Forget { slot: usize, writes: usize },
+    /// Copies the disk of a node that runs a driver, in place of any earlier copy.
+    CopyDisk { slot: usize },
+    /// Ends the process, and gives the node an empty disk with `membership`.
+    Wipe { slot: usize, membership: Membership },
+    /// Ends the process, and replaces the disk with its copy.
+    RollBack { slot: usize },
     /// Corrupts the disk, so that the node never starts again.
     Rot { slot: usize },
     /// Checks that the nodes in `slots` have no pending requests.
@@ -54,6 +60,16 @@ pub(crate) enum What {
         /// Weakens the conflict hint, as another release might.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         vague: bool,
+    },
+    /// Delivers a driver's greeting from `from`.
+    Greet {
+        from: usize,
+        #[serde(default, skip_serializing_if = "is_zero")]
+        ago: u32,
+    },
+    /// Tells a driver that a peer has refused a connection.
+    Refused {
+        peer: NodeId,
     },
     /// Delivers a complete snapshot from `from`.
     Ship {
@@ -105,7 +121,7 @@ pub(crate) enum What {
         snapshot: Option<u64>,
         keep: u64,
     },
-    /// Persists the `count` oldest writes in one commit.
+    /// Persists the `count` oldest writes in one commit. The rest of a driver's job counts as one more.
     Persist {
         count: usize,
     },
@@ -180,6 +196,9 @@ impl Op {
             | Self::TakeSnapshot { slot }
             | Self::SnapshotDurable { slot }
             | Self::Forget { slot, .. }
+            | Self::CopyDisk { slot }
+            | Self::Wipe { slot, .. }
+            | Self::RollBack { slot }
             | Self::Rot { slot } => Some(*slot),
         }
     }

@@ -2,7 +2,7 @@
 
 use quorate_core::{Body, Index, Input, Instant, Message, NodeId, SendId, SendSnapshot};
 
-use super::Cluster;
+use super::{Carrier, Cluster};
 use crate::{
     check::violation::{Broken, Verdict, bail, ensure},
     cluster::{disk::StoredSnapshot, op::Kind},
@@ -20,6 +20,8 @@ pub(crate) struct SnapshotTransfer {
     id: SendId,
     message: Message,
     stored: StoredSnapshot,
+    /// Present if a driver sends it, and has a link to the receiver.
+    carrier: Option<Carrier>,
 }
 
 impl Cluster {
@@ -62,7 +64,12 @@ impl Cluster {
     }
 
     /// Starts a snapshot transfer to a peer.
-    pub(super) fn send_snapshot(&mut self, slot: usize, send: SendSnapshot) -> Verdict {
+    pub(super) fn send_snapshot(
+        &mut self,
+        slot: usize,
+        send: SendSnapshot,
+        carrier: Option<Carrier>,
+    ) -> Verdict {
         let Body::InstallSnapshot { snapshot } = &send.message.body else {
             return Err(Broken("contract", "a snapshot is sent without an InstallSnapshot message".into()));
         };
@@ -88,7 +95,7 @@ impl Cluster {
             None => (stored, send.message),
         };
         self.observe(&Observation::Sent { id: number, from: slot, to, message: &message })?;
-        let snapshot_transfer = SnapshotTransfer { life, number, id: send.id, message, stored };
+        let snapshot_transfer = SnapshotTransfer { life, number, id: send.id, message, stored, carrier };
         self.transfers.insert((slot, to, nth), snapshot_transfer);
         self.outcome.transfers.push((to, nth));
         Ok(())
@@ -115,17 +122,14 @@ impl Cluster {
 
     /// Stages a fully received snapshot and notifies the core.
     pub(super) fn receive_snapshot(&mut self, slot: usize, now: Instant, from: usize, nth: u32) -> Verdict {
-        let Some(snapshot_transfer) = self.transfers.get(&(from, slot, nth)).cloned() else {
-            return Ok(());
-        };
-        self.nodes[slot].disk.stage(snapshot_transfer.stored);
-        let from = NodeId(from as u64 + 1);
-        self.step(
-            slot,
-            now,
-            snapshot_transfer.number,
-            Input::Receive { from, message: snapshot_transfer.message },
-        )
+        let Some(transfer) = self.transfers.get(&(from, slot, nth)).cloned() else { return Ok(()) };
+        let SnapshotTransfer { number, message, stored, carrier, .. } = transfer;
+        self.nodes[slot].disk.stage(stored);
+
+        if self.setup.driven {
+            return self.receive_driven(slot, now, number, message, carrier.as_ref());
+        }
+        self.step(slot, now, number, Input::Receive { from: NodeId(from as u64 + 1), message })
     }
 
     /// Reports the result of a transfer to its sender, unless the sender has restarted.

@@ -5,13 +5,13 @@ use quorate_core::{
     Rejected, RequestId, RoleKind, Token, Tokens, Write,
 };
 
-use super::{Cluster, Envelope, Query};
+use super::{Carrier, Cluster, Envelope, Query};
 use crate::{
     check::{
         ghost::{Exchange, Wanted},
         quiescence::SleepInput,
         shadow::{bytes_of, check_reason},
-        violation::{Verdict, ensure},
+        violation::{Broken, Verdict, ensure},
         wake::Reaction,
     },
     cluster::{node::Work, op::Kind},
@@ -50,16 +50,32 @@ struct Asked {
 }
 
 impl Cluster {
-    /// Steps one core. `id` is the message id if the input is a message.
+    /// Gives a node an input, and queues its actions. `id` is the message id if the input is a message.
     pub(super) fn step(&mut self, slot: usize, now: Instant, id: u64, input: Input) -> Verdict {
+        if self.setup.driven {
+            return self.step_driven(slot, now, input);
+        }
+        let (_, actions) = self.step_core(slot, now, id, input)?;
+        actions.into_iter().try_for_each(|action| self.place(slot, action))
+    }
+
+    /// Steps one core and runs the checks. Returns its result and its actions.
+    pub(super) fn step_core(
+        &mut self,
+        slot: usize,
+        now: Instant,
+        id: u64,
+        input: Input,
+    ) -> Result<(Result<(), Rejected>, Vec<Action>), Broken> {
         let config = self.setup.config_of(slot);
         let node = &mut self.nodes[slot];
         let life = node.life;
         let back = now < node.seen;
         node.seen = now.max(node.seen);
-        let Some(process) = &mut node.process else { return Ok(()) };
+        let Some(process) = &mut node.process else { return Ok((Ok(()), Vec::new())) };
         process.shadow.regressions += u64::from(back);
         self.counts.bump(Count::Steps);
+        self.counts[Count::Ticks] += u64::from(matches!(input, Input::Tick));
         ensure!(
             self.counts[Count::Steps] <= MOST_STEPS,
             "liveness",
@@ -163,7 +179,7 @@ impl Cluster {
         if self.counts[Count::Steps].is_multiple_of(32) {
             self.check_bounds(slot)?;
         }
-        actions.into_iter().try_for_each(|action| self.place(slot, action))
+        Ok((result, actions))
     }
 
     /// Queues an action for the network, disk or state machine.
@@ -179,17 +195,7 @@ impl Cluster {
         );
         let Some(process) = &mut node.process else { return Ok(()) };
         match action {
-            Action::Send { to, message } => {
-                let (to, kind) = (to.0 as usize - 1, Kind::of(&message.body));
-                ensure!(to < self.setup.slots && to != slot, "M5", "node {} sends to {to}", slot + 1);
-                let (id, nth) = (self.number(), self.count_sent(slot, to, kind));
-                self.observe(&Observation::Sent { id, from: slot, to, message: &message })?;
-                let envelope = Envelope { id, from: slot, to, nth, vague: false, message };
-                if let Some(messages) = &mut self.messages {
-                    messages.insert((slot, to, kind, nth), envelope.clone());
-                }
-                self.outcome.sends.push(envelope);
-            }
+            Action::Send { to, message } => return self.send(slot, to, message, None),
             Action::Write(write) => {
                 process.writes.push_back(write);
                 self.outcome.wrote = true;
@@ -212,7 +218,7 @@ impl Cluster {
                 process.loads.push(load);
                 self.outcome.loads.push(load.id);
             }
-            Action::SendSnapshot(send) => return self.send_snapshot(slot, send),
+            Action::SendSnapshot(send) => return self.send_snapshot(slot, send, None),
             Action::Resolve { tokens, outcome } => {
                 for token in tokens.iter() {
                     let at = process.reads.iter().position(|(read, _)| *read == token.0);
@@ -229,6 +235,30 @@ impl Cluster {
             }
             Action::Event(_) => {}
         }
+        Ok(())
+    }
+
+    /// Queues a message for the network.
+    pub(super) fn send(
+        &mut self,
+        slot: usize,
+        to: NodeId,
+        message: Message,
+        carrier: Option<Box<Carrier>>,
+    ) -> Verdict {
+        let to = to.0 as usize - 1;
+        ensure!(to < self.setup.slots && to != slot, "M5", "node {} sends to {to}", slot + 1);
+
+        let kind = Kind::of(&message.body);
+        let id = self.number();
+        let nth = self.count_sent(slot, to, kind);
+        self.observe(&Observation::Sent { id, from: slot, to, message: &message })?;
+
+        let envelope = Envelope { id, from: slot, to, nth, vague: false, message, carrier };
+        if let Some(messages) = &mut self.messages {
+            messages.insert((slot, to, kind, nth), envelope.clone());
+        }
+        self.outcome.sends.push(envelope);
         Ok(())
     }
 }

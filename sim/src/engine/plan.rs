@@ -310,7 +310,7 @@ impl Plan {
                 drawn: false,
                 origin: None,
                 races: false,
-                screened: false,
+                driven: false,
                 config,
             },
             operate_every: 0,
@@ -379,9 +379,9 @@ impl Plan {
         // The user's state machine and checker may expect a log that starts at index 1.
         if !custom.basic && custom.service.is_none() && custom.checker.is_none() {
             plan.setup.origin = draw_origin(&mut Rng::new(options.seed, Purpose::Origin));
-            // The screen would stop a node whose disk forgets, and the core is also tested alone.
-            let may_screen = !custom.unscreened && !plan.setup.forgetful;
-            plan.setup.screened = may_screen && Rng::new(options.seed, Purpose::Screen).chance(0.5);
+            // A driver would stop a node whose disk forgets, and the core is also tested alone.
+            let may_drive = !custom.undriven && !plan.setup.forgetful;
+            plan.setup.driven = may_drive && Rng::new(options.seed, Purpose::Driven).chance(0.5);
             // Fault rates that the caller chose are not exceeded.
             let races = profile.may_sleep() && options.faults == Faults::default();
             if races && Rng::new(options.seed, Purpose::Races).chance(0.2) {
@@ -395,6 +395,8 @@ impl Plan {
             let seed = plan.setup.config.seed;
             plan.setup.config = Config { seed, id: NodeId(1), ..config.clone() };
         }
+        // A driver does not quiesce.
+        plan.setup.driven &= plan.setup.config.quiesce_after.is_zero();
         // The user's service takes precedence over a named workload, and that over the random one.
         let rng = &mut Rng::new(options.seed, Purpose::Service);
         let drawn = rng.pick(&["register", "counter", "append-list"]);

@@ -37,6 +37,12 @@ use crate::{
 #[derive(Debug)]
 pub(crate) enum Event {
     Deliver(Envelope),
+    /// A driver's greeting arrives.
+    Greeting {
+        from: usize,
+        to: usize,
+        nth: u32,
+    },
     /// An input other than a client request reaches a node.
     Ask {
         slot: usize,
@@ -345,7 +351,7 @@ impl World {
 
     pub(crate) fn happen(&mut self, event: Event) -> Verdict {
         if let Some(slot) = self.whom(&event)
-            && self.hosts[slot].paused
+            && self.hosts.get(slot).is_some_and(|host| host.paused)
         {
             // Socket buffers are finite, but events from the process's own threads are never dropped.
             let inbox = &mut self.hosts[slot].inbox;
@@ -356,6 +362,7 @@ impl World {
         }
         match event {
             Event::Deliver(envelope) => self.deliver(envelope),
+            Event::Greeting { from, to, nth } => self.deliver_greeting(from, to, nth),
             Event::Ask { slot, life, what } => {
                 if self.life(slot) == life {
                     self.act(slot, what)
@@ -413,7 +420,7 @@ impl World {
     const fn whom(&self, event: &Event) -> Option<usize> {
         match event {
             Event::Deliver(envelope) => Some(envelope.to),
-            Event::SnapshotArrives { to, .. } => Some(*to),
+            Event::Greeting { to, .. } | Event::SnapshotArrives { to, .. } => Some(*to),
             Event::Ask { slot, .. }
             | Event::Called { slot, .. }
             | Event::Synced { slot, .. }
@@ -507,11 +514,13 @@ impl World {
 
     /// Crashes the process. A random prefix of its pending writes survives.
     pub(crate) fn crash(&mut self, slot: usize) -> Verdict {
-        let Some(process) = &self.cluster.nodes[slot].process else { return Ok(()) };
+        if !self.is_running(slot) {
+            return Ok(());
+        }
         // Any write may have reached the disk, whole or in part. Recovery stops at the first incomplete one,
         // so only the length of the complete prefix matters.
         let survives = self.disk_rng.pick(&[0.0, 0.5, 0.9, 1.0]);
-        let waiting = process.writes.len();
+        let waiting = self.cluster.nodes[slot].unsynced();
         let mut whole = Vec::new();
         whole.resize_with(waiting, || self.disk_rng.chance(survives));
         let kept = whole.iter().take_while(|whole| **whole).count();
@@ -525,6 +534,9 @@ impl World {
         self.hosts[slot].paused = false;
         self.hosts[slot].inbox.clear();
         self.cluster.perform(self.now, Op::Crash { slot, kept })?;
+        if self.plan.setup.driven {
+            self.close_connections(slot);
+        }
         self.lose_what_was_durable(slot)
     }
 
@@ -552,7 +564,7 @@ impl World {
 
     pub(crate) fn plan_wake(&mut self, slot: usize) {
         let jitter = self.driver_rng.below(self.plan.tick_jitter + 1);
-        let Some((deadline, _)) = self.cluster.nodes[slot].raft().and_then(Raft::deadline) else { return };
+        let Some(deadline) = self.cluster.nodes[slot].deadline() else { return };
         let life = self.life(slot);
         let host = &mut self.hosts[slot];
         let due = host.clock.when(deadline).max(self.now).max(host.ticks_from) + jitter;
@@ -576,8 +588,10 @@ impl World {
 
     fn tick_if_due(&mut self, slot: usize) -> Verdict {
         let host = &self.hosts[slot];
-        let Some(raft) = self.raft(slot) else { return Ok(()) };
-        let due = raft.deadline().is_some_and(|(at, _)| at <= host.clock.at(self.now));
+        if !self.is_running(slot) {
+            return Ok(());
+        }
+        let due = self.cluster.nodes[slot].deadline().is_some_and(|at| at <= host.clock.at(self.now));
         if due && host.ticks_from <= self.now {
             return self.act(slot, What::Tick);
         }

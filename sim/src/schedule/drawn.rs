@@ -1,14 +1,18 @@
 //! Interprets arbitrary bytes as a schedule, for fuzzing. The first bytes configure the cluster, and the
 //! following ones choose among the possible operations.
 
-use quorate_core::{ChangeOp, Membership, MembershipChange, NodeId, Raft, ReadKind, RoleKind, Transition};
+use quorate_core::{
+    ChangeOp, Membership, MembershipChange, NodeId, Raft, ReadKind, RoleKind, Transition,
+    driver::internal::CHECKPOINT_DELAY,
+};
 
 use super::{Replies, Schedule, perform};
 use crate::{
     Options, Trace, Violation,
     check::violation::{Broken, Verdict, catching},
     cluster::{
-        Cluster, Envelope, Outcome, Setup,
+        Cluster, Envelope, Lost, Outcome, Setup,
+        node::Node,
         op::{Kind, Op, What},
     },
     engine::{plan::configure, world::id_of},
@@ -49,7 +53,7 @@ impl Schedule {
     pub(crate) fn draw_with(bytes: &[u8], custom: Custom) -> Result<Counts, Box<Self>> {
         let mut choices = Choices(bytes);
         let service = custom.service.clone().or_else(|| Service::named(SERVICE)).unwrap_or_default();
-        let setup = set_up(&mut choices, service.name);
+        let setup = set_up(&mut choices, service.name, custom.service.is_none() && custom.checker.is_none());
         let replies = Replies::new(&setup, &custom);
         let cluster = Cluster::new(setup.clone(), service.clone(), Trace::Off, Vec::new());
         let mut drawn = Drawn {
@@ -90,16 +94,17 @@ impl Choices<'_> {
     }
 }
 
-fn set_up(choices: &mut Choices<'_>, service: &str) -> Setup {
+fn set_up(choices: &mut Choices<'_>, service: &str, may_drive: bool) -> Setup {
     let nodes = [3, 1, 2, 4, 5][choices.below(5)];
     let seed = choices.below(256) as u64;
     let config = configure(&mut Rng::new(seed, Purpose::Plan), 100_000);
+    let flags = choices.below(8);
     Setup {
         nodes,
         slots: nodes + MORE,
         membership: Membership::of_voters((0..nodes).map(id_of)),
         config,
-        priorities: choices.bit(),
+        priorities: flags & 1 == 1,
         durable_machine: choices.bit(),
         service: service.to_owned(),
         sessions: false,
@@ -108,8 +113,15 @@ fn set_up(choices: &mut Choices<'_>, service: &str) -> Setup {
         drawn: true,
         origin: None,
         races: false,
-        screened: false,
+        // One run in four has the cores alone.
+        driven: may_drive && flags >> 1 > 0,
     }
+}
+
+#[derive(Clone)]
+enum InFlight {
+    Message(Envelope),
+    Greeting { from: usize, to: usize, nth: u32 },
 }
 
 struct Drawn<'a> {
@@ -118,8 +130,7 @@ struct Drawn<'a> {
     cluster: Cluster,
     replies: Replies,
     now: u64,
-    /// Messages in flight.
-    in_flight: Vec<Envelope>,
+    in_flight: Vec<InFlight>,
     /// Snapshots in flight: sender, receiver and sequence number.
     transfers: Vec<(usize, usize, u32)>,
 }
@@ -132,6 +143,10 @@ impl Drawn<'_> {
         for slot in 0..self.cluster.setup.nodes {
             self.start(slot)?;
         }
+        // Most inputs skip the first greetings, which take dozens of steps.
+        if self.cluster.setup.driven && self.choices.below(8) < 7 {
+            self.settle()?;
+        }
         while let Some(choice) = self.choices.byte() {
             self.now += STEP;
             self.next(choice)?;
@@ -141,7 +156,7 @@ impl Drawn<'_> {
 
     /// Performs one operation. Most choices are normal operation rather than faults.
     fn next(&mut self, choice: u8) -> Verdict {
-        if self.is_users() && choice >= 0xE0 {
+        if (self.is_users() || self.cluster.setup.driven) && choice >= 0xE0 {
             return self.commit();
         }
         match choice % 32 {
@@ -166,7 +181,7 @@ impl Drawn<'_> {
     }
 
     /// Elects a leader if needed, and replicates a proposal without faults. Single steps commit too rarely to
-    /// exercise a user's state machine.
+    /// exercise a user's state machine, or to give a driver state that it could lose.
     fn commit(&mut self) -> Verdict {
         self.revive()?;
         self.tick()?;
@@ -179,15 +194,17 @@ impl Drawn<'_> {
     fn settle(&mut self) -> Verdict {
         for _ in 0..SETTLE_ROUNDS {
             let mut idle = self.in_flight.is_empty();
-            for envelope in std::mem::take(&mut self.in_flight) {
-                self.deliver_envelope(envelope)?;
+            for packet in std::mem::take(&mut self.in_flight) {
+                self.deliver_packet(packet)?;
             }
             for slot in 0..self.cluster.nodes.len() {
-                let Some(process) = &self.cluster.nodes[slot].process else { continue };
-                let count = process.writes.len();
+                let node = &self.cluster.nodes[slot];
+                let count = node.unsynced();
                 let mut pending = Vec::from_iter((count > 0).then_some(What::Persist { count }));
-                pending.extend(process.loads.iter().map(|_| What::Load { nth: 0 }));
-                pending.extend(process.work.iter().map(|_| What::Apply));
+                if let Some(process) = &node.process {
+                    pending.extend(process.loads.iter().map(|_| What::Load { nth: 0 }));
+                    pending.extend(process.work.iter().map(|_| What::Apply));
+                }
                 idle &= pending.is_empty();
                 pending.into_iter().try_for_each(|what| self.act(slot, what))?;
             }
@@ -206,8 +223,17 @@ impl Drawn<'_> {
         let Some(last) = self.in_flight.len().checked_sub(1) else { return Ok(()) };
         let at = (choice & 0x3F).min(last);
         let comes_again = choice >= 0xE0;
-        let envelope = if comes_again { self.in_flight[at].clone() } else { self.in_flight.remove(at) };
-        self.deliver_envelope(envelope)
+        let packet = if comes_again { self.in_flight[at].clone() } else { self.in_flight.remove(at) };
+        self.deliver_packet(packet)
+    }
+
+    fn deliver_packet(&mut self, packet: InFlight) -> Verdict {
+        match packet {
+            InFlight::Message(envelope) => self.deliver_envelope(envelope),
+            InFlight::Greeting { from, to, nth } => {
+                self.act(to, What::Greet { from, ago: self.cluster.greeting_ago(from, to, nth) })
+            }
+        }
     }
 
     fn deliver_envelope(&mut self, envelope: Envelope) -> Verdict {
@@ -222,7 +248,11 @@ impl Drawn<'_> {
 
     /// Restarts the first node that is down.
     fn revive(&mut self) -> Verdict {
-        let down = self.cluster.nodes.iter().position(|node| node.process.is_none());
+        let down = self
+            .cluster
+            .nodes
+            .iter()
+            .position(|node| node.lost.as_ref().map_or(node.process.is_none(), Lost::can_start));
         down.map_or(Ok(()), |slot| self.start(slot))
     }
 
@@ -234,11 +264,30 @@ impl Drawn<'_> {
             0..=3 => self.perform(Op::Crash { slot, kept }),
             4 => self.perform(Op::Reopen { slot, kept, now }),
             5 => self.act(slot, What::DiskFails { count: kept }),
+            6..=17 if self.cluster.setup.driven => self.strike_driver(choice, slot),
             at if at < self.in_flight.len() => {
                 self.in_flight.remove(at);
                 Ok(())
             }
             _ => Ok(()),
+        }
+    }
+
+    /// Injects a fault that only a driver can handle.
+    fn strike_driver(&mut self, choice: usize, slot: usize) -> Verdict {
+        let founders = self.cluster.setup.membership.clone();
+        let others = Membership::of_voters((0..self.cluster.nodes.len()).filter(|it| *it != slot).map(id_of));
+
+        match choice {
+            6..=8 => self.perform(Op::CopyDisk { slot }),
+            9..=11 => self.perform(Op::RollBack { slot }),
+            12 => self.perform(Op::Wipe { slot, membership: founders }),
+            13 => self.perform(Op::Wipe { slot, membership: others }),
+            14 | 15 => self.input(|_| What::Refused { peer: id_of(slot) }),
+            _ => {
+                self.now += CHECKPOINT_DELAY.as_micros() as u64;
+                self.act(slot, What::Tick)
+            }
         }
     }
 
@@ -249,8 +298,7 @@ impl Drawn<'_> {
     /// Advances time until a node's timer fires.
     fn tick(&mut self) -> Verdict {
         let slot = self.slot();
-        let raft = self.cluster.nodes.get(slot).and_then(|node| node.raft());
-        let Some((deadline, _)) = raft.and_then(Raft::deadline) else { return Ok(()) };
+        let Some(deadline) = self.cluster.nodes.get(slot).and_then(Node::deadline) else { return Ok(()) };
         self.now = self.now.max(deadline.0.saturating_sub(CLOCK_START));
         self.act(slot, What::Tick)
     }
@@ -389,7 +437,9 @@ impl Drawn<'_> {
     }
 
     fn start(&mut self, slot: usize) -> Verdict {
-        self.perform(Op::Start { slot, now: self.shown() })
+        self.perform(Op::Start { slot, now: self.shown() })?;
+        // A driver greets its peers at its first poll.
+        if self.cluster.setup.driven { self.act(slot, What::Tick) } else { Ok(()) }
     }
 
     /// Gives an input to any node.
@@ -412,8 +462,11 @@ impl Drawn<'_> {
 
     /// Collects the messages and snapshots that the last operation sent.
     fn gather(&mut self, from: Option<usize>) {
-        let Outcome { sends, transfers, .. } = &mut self.cluster.outcome;
-        self.in_flight.append(sends);
+        let Outcome { sends, greetings, transfers, .. } = &mut self.cluster.outcome;
+        // Greetings go first, as a driver sends them.
+        let greeting = |(to, nth)| Some(InFlight::Greeting { from: from?, to, nth });
+        self.in_flight.extend(greetings.drain(..).filter_map(greeting));
+        self.in_flight.extend(sends.drain(..).map(InFlight::Message));
         self.transfers.extend(transfers.drain(..).filter_map(|(to, nth)| Some((from?, to, nth))));
         forget_oldest(&mut self.in_flight);
         forget_oldest(&mut self.transfers);

@@ -132,10 +132,10 @@ impl Schedule {
             ScheduleError::Setup(format!("digest {:?} is not a hexadecimal number", header.digest))
         })?;
         let violation = header.violation.map(|broke| broke.violation(header.options.seed));
-        // Rerunning the seed must not add an origin, races or a screen to a run that was recorded without them.
-        let unscreened = !header.setup.screened;
-        let basic = header.setup.origin.is_none() && !header.setup.races && unscreened;
-        let custom = Custom { basic, unscreened, ..Custom::default() };
+        // Rerunning the seed must not add an origin, races or a driver to a run that was recorded without them.
+        let undriven = !header.setup.driven;
+        let basic = header.setup.origin.is_none() && !header.setup.races && undriven;
+        let custom = Custom { basic, undriven, ..Custom::default() };
         Ok(Self { options: header.options, setup: header.setup, violation, digest, ops, custom })
     }
 }
@@ -182,7 +182,7 @@ mod tests {
                 setup
                     .as_object_mut()
                     .unwrap()
-                    .retain(|key, _| keep || !["origin", "races", "screened"].contains(&key.as_str()));
+                    .retain(|key, _| keep || !["origin", "races", "driven"].contains(&key.as_str()));
             });
             let schedule = schedule.unwrap().with_custom(&Custom::default());
             assert_eq!(schedule.setup.origin.is_some(), keep);

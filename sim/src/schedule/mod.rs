@@ -168,7 +168,7 @@ impl Schedule {
     #[must_use]
     pub(crate) fn with_custom(self, custom: &Custom) -> Self {
         Self {
-            custom: Custom { basic: self.custom.basic, unscreened: self.custom.unscreened, ..custom.clone() },
+            custom: Custom { basic: self.custom.basic, undriven: self.custom.undriven, ..custom.clone() },
             ..self
         }
     }

@@ -18,10 +18,10 @@ pub(crate) struct Custom {
     /// A service of the `quorate` crate, which takes the place of all the above.
     #[cfg(feature = "embed")]
     pub(crate) application: Option<crate::real::Application>,
-    /// The log starts at index 1, no fault aims at a race and there is no screen, whatever the seed.
+    /// The log starts at index 1, no fault aims at a race and no node runs a driver, whatever the seed.
     pub(crate) basic: bool,
-    /// The run reproduces a schedule that has no screen.
-    pub(crate) unscreened: bool,
+    /// The run reproduces a schedule whose nodes run no driver.
+    pub(crate) undriven: bool,
 }
 
 impl fmt::Debug for Custom {

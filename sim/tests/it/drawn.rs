@@ -17,10 +17,13 @@ fn random_schedules_pass_and_cover_the_main_paths() {
     }
     for what in [
         "conflicts",
+        "disks wiped",
         "joint memberships",
         "leaders elected",
         "loads",
         "membership changes done",
+        "nodes fenced",
+        "old copies restored",
         "proposals acknowledged",
         "reads served by followers",
         "snapshots installed",

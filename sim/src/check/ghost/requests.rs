@@ -110,6 +110,13 @@ impl Ghost {
         self.requests.all.extend((0..count).map(|_| request));
     }
 
+    /// Records that a driver has rejected a request, whether or not its core saw it.
+    pub(crate) fn on_withheld(&mut self, tokens: Tokens) {
+        for token in tokens.iter() {
+            self.requests.all[token.0 as usize].state = State::Refused;
+        }
+    }
+
     /// Records that the node accepted or rejected a request.
     ///
     /// # Errors

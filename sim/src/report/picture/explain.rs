@@ -200,6 +200,21 @@ const EXPLAINED: &[Explained] = &[
         "Compare the message at the cursor with what its receiver has acknowledged and knows to be committed.",
     ),
     explained(
+        "L1",
+        "No Raft message passes between a node that has lost state and a peer that saw that state.",
+        "Follow the greetings between the two nodes in the trace, and when each stored its history.",
+    ),
+    explained(
+        "L2",
+        "A node stops for good at the greeting of a peer that saw state that it has lost.",
+        "Compare the runs and checkpoints that the peer has seen with those of the disk that the node started on.",
+    ),
+    explained(
+        "L3",
+        "A node stops when its leader commits an entry that it has acknowledged and lost.",
+        "Compare the commit index of the last heartbeat with the end of the log that the node started with.",
+    ),
+    explained(
         "contract",
         "The core and its driver follow their contract: the driver steps valid inputs, the core accepts them, \
          and a rejection changes nothing.",
