@@ -5,10 +5,11 @@
 //! until all nodes are idle. It checks that every node has committed and applied them. Commands are built in
 //! advance; a library that copies them into its log pays for the copy, and one that can share them does.
 //!
-//! [`quorate`](mod@quorate) and `raft_rs` run with and without their codecs on every hop, and `omni` and
-//! `openraft` without. [`idle`] measures groups that only run their timers.
+//! [`quorate`](mod@quorate) and `raft_rs` run with and without their codecs on every hop, and `driver`, `omni`
+//! and `openraft` without. [`idle`] measures groups that only run their timers.
 
 pub mod cli;
+mod driver;
 pub mod idle;
 mod omni;
 mod openraft;
@@ -29,6 +30,8 @@ pub enum System {
     Quorate,
     /// quorate; every message is encoded to contiguous bytes and decoded again.
     QuorateCodec,
+    /// quorate's `Driver`; packets are handed over as they are.
+    QuorateDriver,
     /// raft-rs; messages are handed over as they are.
     RaftRs,
     /// raft-rs; every message is encoded to contiguous bytes and decoded again.
@@ -94,6 +97,7 @@ impl Case {
         match self.system {
             System::Quorate => self.run_on(quorate::Nodes::<quorate::Direct>::new(self)?, around),
             System::QuorateCodec => self.run_on(quorate::Nodes::<quorate::Encoded>::new(self)?, around),
+            System::QuorateDriver => self.run_on(driver::Nodes::new(self)?, around),
             System::RaftRs => self.run_on(raft_rs::Nodes::<raft_rs::Direct>::new(self)?, around),
             System::RaftRsCodec => self.run_on(raft_rs::Nodes::<raft_rs::Encoded>::new(self)?, around),
             System::Omnipaxos => self.run_on(omni::Nodes::new(self)?, around),

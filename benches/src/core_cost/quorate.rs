@@ -72,13 +72,8 @@ impl<H: Hop> Nodes<H> {
     pub fn new(case: Case) -> Result<Self> {
         let ids = (1..=case.nodes as u64).map(NodeId);
         let start = |id: NodeId| -> Result<Raft> {
-            let mut config = Config::new(id);
-            // Any batch of ours is one message, as it is for the peers.
-            config.max_append_bytes = 1 << 20;
-            // Small, so that it is full when the warm-up is over: entries then leave it as fast as they come.
-            config.max_cached_bytes = (128 << 10).max(4 * case.batch * (case.payload + 16));
             let recovered = Recovered::fresh(Incarnation(1), Membership::of_voters(ids.clone()));
-            Ok(Raft::new(config, recovered, Instant(0))?)
+            Ok(Raft::new(config(id, case), recovered, Instant(0))?)
         };
         let mut nodes = Self::of(ids.clone().map(start).collect::<Result<Vec<_>>>()?);
         nodes.now = nodes.nodes[0].core.deadline().map_or(nodes.now, |(at, _)| at);
@@ -136,23 +131,44 @@ impl Node {
     // Where the action is, so that it isn't moved once more.
     #[inline(always)]
     fn write(&mut self, now: Instant, mut write: Write) -> Result<()> {
-        if self.store.len() >= KEPT_WRITES {
-            self.store.pop_front();
-        }
-        self.store.push_back(mem::take(&mut write.entries));
+        keep(&mut self.store, mem::take(&mut write.entries));
         Ok(self.core.step(now, Input::Persisted(write.into_receipt()))?)
     }
 
     #[inline(always)]
     fn apply(&mut self, now: Instant, apply: &Apply) -> Result<()> {
-        for run in &apply.entries {
-            for entry in run {
-                if entry.kind == EntryKind::Command {
-                    self.applied.apply(entry.payload);
-                }
+        read_commands(&mut self.applied, apply);
+        Ok(self.core.step(now, Input::Applied { up_to: apply.last() })?)
+    }
+}
+
+pub(super) fn config(id: NodeId, case: Case) -> Config {
+    let mut config = Config::new(id);
+    // Any batch of ours is one message, as it is for the peers.
+    config.max_append_bytes = 1 << 20;
+    // Small, so that it is full when the warm-up is over: entries then leave it as fast as they come.
+    config.max_cached_bytes = (128 << 10).max(4 * case.batch * (case.payload + 16));
+    config
+}
+
+/// The store: keeps the entries of the newest writes.
+#[inline(always)]
+pub(super) fn keep(store: &mut VecDeque<Few<Run>>, entries: Few<Run>) {
+    if store.len() >= KEPT_WRITES {
+        store.pop_front();
+    }
+    store.push_back(entries);
+}
+
+/// The state machine.
+#[inline(always)]
+pub(super) fn read_commands(applied: &mut Applied, apply: &Apply) {
+    for run in &apply.entries {
+        for entry in run {
+            if entry.kind == EntryKind::Command {
+                applied.apply(entry.payload);
             }
         }
-        Ok(self.core.step(now, Input::Applied { up_to: apply.last() })?)
     }
 }
 
