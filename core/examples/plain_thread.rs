@@ -52,7 +52,7 @@ fn run_node(
     news: &Sender<News>,
 ) -> Result<(), StateError> {
     let started = Clock::now();
-    let now = || Instant(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
+    let now = || Instant::from(started.elapsed());
 
     // The standard library seeds `RandomState` from the operating system.
     let options = Options::new("sentence", Config::new(id), RandomState::new().hash_one(id));
@@ -64,8 +64,14 @@ fn run_node(
             match action {
                 // A packet to a node that has stopped is lost, which Raft tolerates.
                 Action::Send { to, packet } => drop(peers[&to].send(Input::Receive(packet))),
-                Action::Store(job) => driver.step(now(), job.run(&mut store))?,
-                Action::Snapshot(job) => driver.step(now(), job.run(&store.snapshots()))?,
+                Action::Store(job) => {
+                    let finished = job.run(&mut store);
+                    driver.step(now(), finished)?;
+                }
+                Action::Snapshot(job) => {
+                    let finished = job.run(&store.snapshots());
+                    driver.step(now(), finished)?;
+                }
                 Action::Apply(job) => {
                     let finished = applier.run(job, |_token, reply| drop(news.send(News::Reply(reply))));
                     driver.step(now(), finished)?;

@@ -88,10 +88,11 @@ pub trait StateMachine: Send + 'static {
     /// `at` may be an entry that the state machine has not seen, such as a no-op. `data` is the state of the wrappers
     /// around it, such as the table of client sessions, so each wrapper adds its own and forwards the call.
     ///
-    /// If [`StateMachine::checkpoint_data`] returns `Some`, a driver calls this about once a second, and compacts the
-    /// log behind a [marker](crate::SnapshotInfo::MARKER) instead of a snapshot. It applies further entries while the
-    /// result runs. It starts no other checkpoint and no restore meanwhile, and drops a result that a restore has made
-    /// obsolete. It calls [`StateMachine::freeze`] only before the next entry.
+    /// If [`StateMachine::checkpoint_data`] returns `Some`, the tokio runtime calls this about once a second, and
+    /// compacts the log behind a [marker](crate::SnapshotInfo::MARKER) instead of a snapshot. It applies further entries
+    /// while the result runs. It starts no other checkpoint and no restore meanwhile, and drops a result that a restore
+    /// has made obsolete. It calls [`StateMachine::freeze`] only before the next entry. A
+    /// [`Driver`](crate::driver::Driver) takes a checkpoint only before each snapshot.
     ///
     /// `None`, the default, postpones the checkpoint.
     ///

@@ -1,6 +1,6 @@
 //! Newtypes for the protocol's numbers, so that they cannot be confused with one another.
 
-use core::fmt;
+use core::{fmt, time::Duration};
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident, $short:literal) => {
@@ -119,6 +119,13 @@ impl Instant {
     #[must_use]
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
+    }
+}
+
+/// Converts the time since the clock's epoch, such as the `elapsed()` of a `std::time::Instant`.
+impl From<Duration> for Instant {
+    fn from(elapsed: Duration) -> Self {
+        Self(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX))
     }
 }
 

@@ -79,7 +79,7 @@ impl Driver {
     /// the same. This blocks on the store and the state machine, which no later call does.
     ///
     /// The store must have the group of `options.config`, and only this driver's jobs may use it from here on. `now`, in
-    /// this and all other calls, is a monotonic clock in µs with any epoch.
+    /// this and all other calls, is a monotonic clock with any epoch, such as `Instant::from(started.elapsed())`.
     ///
     /// # Errors
     /// If the options are invalid, the store or the state machine fails, or an earlier run found that state was lost.
@@ -196,6 +196,11 @@ fn load_history(options: &Options, store: &impl Store) -> Result<History, Error>
         Error::Store(why.into())
     })?;
 
+    if ![0, id.0].contains(&history.owner) {
+        let why =
+            format!("the store belongs to node {}, but `config.id` is {id}; correct either", history.owner);
+        return Err(Error::Options(why));
+    }
     if history.has_run(options.run) {
         return Err(Error::Options(NOT_RANDOM.into()));
     }

@@ -1,6 +1,6 @@
 //! [`Applier`]: runs a [`Driver`](super::Driver)'s jobs on a [`StateMachine`].
 
-use alloc::{boxed::Box, format, vec::Vec};
+use alloc::{boxed::Box, format, string::String, vec::Vec};
 
 use super::{
     Error, Input,
@@ -10,6 +10,9 @@ use super::{
     snapshot_job::{FrozenState, Reader},
 };
 use crate::{Apply, GroupId, Index, Recovered, Run, Snapshot, Snapshots, StateError, StateMachine, Token};
+
+/// Such a state machine would go on with the wrong state.
+const UNREAD: &str = "`restore` returns without reading the snapshot";
 
 /// Work for the state machine: committed entries, a snapshot to take or restore, or cleanup.
 #[derive(Debug)]
@@ -49,8 +52,8 @@ pub struct Applier<M> {
     /// The last entry that the state includes, and the membership at that entry.
     at: Snapshot,
     run: u64,
-    /// The state may be incomplete, so nothing more is applied to it.
-    has_failed: bool,
+    /// Why a job has failed. The state may then be incomplete, so it is neither changed nor read any more.
+    failure: Option<String>,
 }
 
 impl<M: StateMachine> Applier<M> {
@@ -73,22 +76,28 @@ impl<M: StateMachine> Applier<M> {
             Some(at) => at,
             None => restore_local(&mut machine, recovered, snapshot)?,
         };
-        Ok(Self { machine, at, run, has_failed: false })
+        Ok(Self { machine, at, run, failure: None })
     }
 
     /// Does the work, and passes `reply` the result of each command that was proposed on this node. Pass the returned
     /// input to [`Driver::step`](super::Driver::step), also if the state machine has failed.
     pub fn run(&mut self, job: ApplyJob, reply: impl FnMut(Token, M::Reply)) -> Input {
         let result = self.perform(job.0, reply).unwrap_or_else(|error| {
-            self.has_failed = true;
+            self.failure = Some(chain(&*error));
             JobResult::Failed(Box::new(Error::StateMachine(error)))
         });
         result.into_input(self.run)
     }
 
     /// Returns the state machine, for reads.
-    pub const fn machine(&self) -> &M {
-        &self.machine
+    ///
+    /// # Errors
+    /// If a job has failed, which may have left the state incomplete. The driver stops with the same error.
+    pub fn machine(&self) -> Result<&M, Error> {
+        match &self.failure {
+            None => Ok(&self.machine),
+            Some(why) => Err(Error::StateMachine(why.as_str().into())),
+        }
     }
 
     /// Returns the last entry that the state includes.
@@ -101,8 +110,8 @@ impl<M: StateMachine> Applier<M> {
         work: MachineWork,
         reply: impl FnMut(Token, M::Reply),
     ) -> Result<JobResult, StateError> {
-        if self.has_failed {
-            return Err("an earlier job has failed".into());
+        if let Some(why) = &self.failure {
+            return Err(why.as_str().into());
         }
 
         match work {
@@ -178,14 +187,15 @@ fn restore_local<M: StateMachine>(
         return Ok(snapshot.clone());
     }
 
-    if machine.checkpoint_data().is_none()
-        && let RestoreCheck::Unsupported(why) = check_restore(machine, serialize, M::restore)?
-    {
-        let why = chain(&*why);
-        return Err(format!(
-            "it takes snapshots, but cannot restore them ({why}); implement or fix `restore`"
-        )
-        .into());
+    if machine.checkpoint_data().is_none() {
+        let cannot = |why: &str| {
+            format!("it takes snapshots, but cannot restore them ({why}); implement or fix `restore`")
+        };
+        match check_restore(machine, serialize, M::restore)? {
+            RestoreCheck::Passed | RestoreCheck::Rejected(_) => {}
+            RestoreCheck::Unread => return Err(cannot(UNREAD).into()),
+            RestoreCheck::Unsupported(why) => return Err(cannot(&chain(&*why)).into()),
+        }
     }
     Ok(Snapshot { last: recovered.base, membership: recovered.base_membership.clone() })
 }
@@ -204,5 +214,8 @@ fn restore(
         );
     }
     machine.restore(&mut reader).map_err(|error| failed(&chain(&*error)))?;
+    if reader.is_unread() {
+        return Err(failed(UNREAD).into());
+    }
     machine.flush()
 }

@@ -86,6 +86,8 @@ pub enum Notice {
         stalled: Duration,
         /// The chosen successor.
         to: Option<NodeId>,
+        /// Whether a transfer has started. Otherwise it steps down.
+        is_transferring: bool,
     },
     /// A leader with a stalled store has stepped down without a successor.
     SteppedDown {
@@ -325,9 +327,10 @@ impl GroupRules {
         let raft = core.raft();
         let Some(stalled) = self.disk.poll(now, raft.role(), raft.membership()) else { return };
         let to = self.successor(raft);
-        notify(Notice::Stalled { stalled, to });
+        let transfer = core.step(now, Input::TransferLeadership { token: STALL_TOKEN, to });
+        notify(Notice::Stalled { stalled, to, is_transferring: transfer.is_ok() });
 
-        if let Err(why) = core.step(now, Input::TransferLeadership { token: STALL_TOKEN, to }) {
+        if let Err(why) = transfer {
             self.step_down_if_stalled(core, now, Some(why), notify);
         }
     }

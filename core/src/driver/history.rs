@@ -31,7 +31,7 @@ pub struct Position {
     pub(super) run: u64,
     /// Advances during a run, which exposes a copy that was taken while the node was running.
     #[prost(uint64, tag = "4")]
-    checkpoint: u64,
+    pub(super) checkpoint: u64,
 }
 
 impl Position {
@@ -95,6 +95,9 @@ pub struct History {
     /// The voters with which the cluster was created, if known. Only a [`Driver`](super::Driver) records them.
     #[prost(uint64, repeated, tag = "6")]
     pub(super) founders: Vec<u64>,
+    /// The node that the store belongs to, or 0 if unknown. Only a [`Driver`](super::Driver) records it.
+    #[prost(uint64, tag = "7")]
+    pub(super) owner: u64,
 }
 
 impl History {
@@ -356,10 +359,11 @@ mod tests {
             confirmed: true,
             fence: Some(Fence { witness: 9, origin: true, incomplete_leader: false }),
             founders: vec![10, 11],
+            owner: 12,
         };
         let bytes = b"\x0a\x16\x09\x01\0\0\0\0\0\0\0\x10\x02\x19\x03\0\0\0\0\0\0\0\x20\x04\
             \x12\x06\x08\x05\x12\x02\x10\x06\x1a\x0b\x08\x07\x11\x08\0\0\0\0\0\0\0\x20\x01\x2a\x04\x08\x09\x10\x01\
-            \x32\x02\x0a\x0b";
+            \x32\x02\x0a\x0b\x38\x0c";
         assert_eq!(history.encode_to_vec(), bytes);
     }
 }

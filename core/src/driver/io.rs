@@ -12,7 +12,7 @@ use crate::{Event, Index, MembershipChange, NodeId, Outcome, Proposal, ReadKind,
 ///
 /// A request carries the caller's [`Token`], which must differ from those of the pending requests and from
 /// `Token(u64::MAX)`. It ends exactly once: with an error from `step`, with a reply from the
-/// [`Applier`](super::Applier), or with [`Action::Resolve`].
+/// [`Applier`](super::Applier), or with [`Action::Resolve`]. [`Action::Stop`] ends all that are left.
 #[derive(Debug)]
 #[non_exhaustive]
 #[must_use = "pass it to `Driver::step`"]

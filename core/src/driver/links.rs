@@ -11,21 +11,16 @@
 //! │── greeting ──────────────────────────►│ up
 //! ```
 
-use alloc::{
-    boxed::Box,
-    format,
-    string::{String, ToString as _},
-    vec::Vec,
-};
+use alloc::{boxed::Box, format, string::String, vec::Vec};
+use core::mem::take;
 
 use super::{
-    History, Options, StateMismatch, Warning,
+    History, Options, Position, StateMismatch, Warning,
     history::CHECKPOINT_DELAY,
     micros,
     packet::{Control, Greeting, LinkId, Packet, Payload},
 };
 use crate::{GroupId, Index, Instant, Membership, NodeId, Recovered};
-use core::mem::take;
 
 /// How many links are kept. Beyond that, those that are down and lead to no member are dropped.
 const MAX_LINKS: usize = 1024;
@@ -68,14 +63,18 @@ struct Link {
     is_member: bool,
     /// A packet was dropped because the link is down.
     is_wanted: bool,
-    /// A greeting is due as soon as the peer's run is durable.
+    /// The latest of our checkpoints that the peer has recorded.
+    knows_checkpoint: u64,
+    /// When to announce our checkpoint, while the peer lacks it.
+    announce_at: Option<Instant>,
+    /// A greeting is due as soon as the peer's position is durable.
     owes_greeting: bool,
     /// The earliest time of the next greeting that asks for a reply, and the pause before it.
     not_before: Instant,
     pause: u64,
     /// Whether the link was up when [`Links::poll`] last reported on it.
     reported: Option<bool>,
-    /// The last refusal that was reported, because a refused peer keeps greeting.
+    /// The last refusal that was reported of the peer's run, because a refused peer keeps greeting.
     refusal: Option<String>,
 }
 
@@ -88,7 +87,7 @@ pub(super) enum LinkEvent {
 
 /// Why a greeting was not admitted.
 pub(super) enum Refusal {
-    /// This node is at fault, and its history is now fenced.
+    /// This node is at fault, and must be [fenced](Links::fence).
     Fenced(StateMismatch),
     /// The peer is at fault.
     Peer {
@@ -105,6 +104,7 @@ pub fn begin_run(history: &mut History, id: NodeId, run: u64, recovered: &Recove
     if is_first_start && recovered.base_membership.contains(id) {
         history.founders = recovered.base_membership.voters().iter().map(|voter| voter.0).collect();
     }
+    history.owner = id.0;
     history.begin(run);
 }
 
@@ -172,7 +172,7 @@ impl Links {
 
     /// Checks a peer's greeting. The link comes up in a later [`Links::poll`].
     pub(super) fn admit(&mut self, peer: NodeId, greeting: Greeting) -> Result<(), Refusal> {
-        let Some(run) = greeting.history.position().map(|position| position.run) else { return Ok(()) };
+        let Some(Position { run, checkpoint, .. }) = greeting.history.position() else { return Ok(()) };
         if let Err(why) = self.check_cluster(peer, &greeting) {
             return Err(self.refuse(peer, &greeting, Some(why)));
         }
@@ -184,31 +184,46 @@ impl Links {
             return Err(self.refuse(peer, &greeting, None));
         }
 
-        let before = self.current.clone();
-        let verdict = self.current.admit(self.id, peer, &greeting.history);
-        // A node that has joined learns who founded the cluster.
-        if verdict.is_ok() && self.current.founders.is_empty() && greeting.history.confirmed {
-            self.current.founders.clone_from(&greeting.history.founders);
-        }
-        self.is_changed |= self.current != before;
+        self.compare_histories(peer, &greeting)?;
 
-        if let Some(why) = self.current.fenced(self.id) {
-            return Err(Refusal::Fenced(why));
-        }
-        if let Err(why) = verdict {
-            return Err(self.refuse(peer, &greeting, Some(why.to_string())));
-        }
+        // A greeting from before a checkpoint was delayed, or comes from a virtual machine that has resumed from an
+        // image. It must not end our own greetings, which would fence that machine.
+        let is_current = self.current.seen(peer).is_some_and(|seen| seen.checkpoint == checkpoint);
+        let seen_of_us = greeting.history.seen(self.id).filter(|seen| seen.run == self.run);
 
-        let knows_us = greeting.history.seen(self.id).is_some_and(|seen| seen.run == self.run);
         let Some(link) = self.link(peer) else { return Ok(()) };
-        link.knows_us = knows_us || is_same_run && link.knows_us;
+        link.knows_us = is_current && seen_of_us.is_some() || is_same_run && link.knows_us;
+        link.knows_checkpoint = link.knows_checkpoint.max(seen_of_us.unwrap_or_default().checkpoint);
         link.owes_greeting |= greeting.needs_reply;
         link.theirs = greeting.history;
-        link.refusal = None;
+        link.refusal.take_if(|_| !is_same_run);
         Ok(())
     }
 
-    /// Checks that a greeting is meant for this node, and comes from its cluster.
+    /// Records the peer's position, unless either node has lost state or they have different founders.
+    fn compare_histories(&mut self, peer: NodeId, greeting: &Greeting) -> Result<(), Refusal> {
+        let mut history = self.current.clone();
+        let verdict = history.admit(self.id, peer, &greeting.history);
+
+        // This comes first, so that a wiped node also stops if its store was created again with other voters.
+        if let Some(why) = history.fenced(self.id) {
+            return Err(Refusal::Fenced(why));
+        }
+        let verdict = verdict.map_err(|why| format!("{why}. Also check that no second process uses its id"));
+        if let Err(why) = verdict.and_then(|()| self.check_founders(greeting)) {
+            return Err(self.refuse(peer, greeting, Some(why)));
+        }
+
+        // A node that has joined learns who founded the cluster.
+        if history.founders.is_empty() && greeting.history.confirmed {
+            history.founders.clone_from(&greeting.history.founders);
+        }
+        self.is_changed |= history != self.current;
+        self.current = history;
+        Ok(())
+    }
+
+    /// Checks that a greeting is meant for this node, and comes from a cluster with its name.
     fn check_cluster(&self, peer: NodeId, greeting: &Greeting) -> Result<(), String> {
         let Self { id, cluster, group, .. } = self;
         if greeting.cluster != *cluster || greeting.group != group.0 {
@@ -227,8 +242,11 @@ impl Links {
                 greeting.to
             ));
         }
+        Ok(())
+    }
 
-        // Two sets of founders would each elect a leader, and write different entries under the same ids.
+    /// Two sets of founders would each elect a leader, and write different entries under the same ids.
+    fn check_founders(&self, greeting: &Greeting) -> Result<(), String> {
         let ours = &self.current.founders;
         let theirs = &greeting.history.founders;
         if !ours.is_empty() && !theirs.is_empty() && ours != theirs {
@@ -268,6 +286,9 @@ impl Links {
 
     /// Returns the next greeting to send or change to report. Call it until it returns `None`, after every change.
     pub(super) fn poll(&mut self, now: Instant) -> Option<LinkEvent> {
+        // At the end of time, a greeting could not be postponed, and would be due for ever.
+        let now = now.min(Instant(u64::MAX - 1));
+
         let Self { links, stored, max_pause, up, run, .. } = self;
         let due = links.iter_mut().find_map(|link| Some((link.peer, link.poll(stored, now, *max_pause)?)));
 
@@ -286,7 +307,8 @@ impl Links {
 
     /// Returns when a greeting or a checkpoint is due.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.links.iter().filter_map(Link::next_attempt).chain(self.checkpoint_at).min()
+        let greetings = self.links.iter().flat_map(|link| [link.next_attempt(), link.announce_at]);
+        greetings.flatten().chain(self.checkpoint_at).min()
     }
 
     // ---- the history ----
@@ -329,12 +351,8 @@ impl Links {
 
     /// Notes that the last metadata is durable.
     pub(super) fn stored(&mut self) {
-        let Some(stored) = self.storing.take() else { return };
-        let has_checkpoint = stored.position() != self.stored.position();
-        self.stored = stored;
-
-        for link in &mut self.links {
-            link.owes_greeting |= has_checkpoint && link.up.is_some();
+        if let Some(stored) = self.storing.take() {
+            self.stored = stored;
         }
     }
 
@@ -365,9 +383,9 @@ enum Due {
 impl Link {
     fn poll(&mut self, stored: &History, now: Instant, max_pause: u64) -> Option<Due> {
         // A node that has not recorded the peer's run would forget it in a crash, and could not witness its loss.
-        let run = self.theirs.position().map(|position| position.run);
-        let durable_run = stored.seen(self.peer).map(|seen| seen.run).filter(|seen| Some(*seen) == run);
-        self.up = durable_run.filter(|_| self.knows_us);
+        let theirs = self.theirs.position().unwrap_or_default();
+        let recorded = stored.seen(self.peer).filter(|seen| seen.run == theirs.run);
+        self.up = recorded.map(|seen| seen.run).filter(|_| self.knows_us);
 
         let is_up = self.up.is_some();
         if is_up {
@@ -377,7 +395,7 @@ impl Link {
         }
 
         // The greeting goes first, because the peer drops Raft traffic until it has arrived.
-        if self.owes_greeting && durable_run.is_some() {
+        if self.owes_greeting && recorded.is_some_and(|seen| seen.checkpoint >= theirs.checkpoint) {
             self.owes_greeting = false;
             return Some(Due::Greeting { needs_reply: !is_up });
         }
@@ -387,6 +405,16 @@ impl Link {
             self.not_before = now.plus(self.pause);
             return Some(Due::Greeting { needs_reply: true });
         }
+
+        // A member that lacks our checkpoint could not expose an older copy, so it is told until it has answered.
+        let checkpoint = stored.position().unwrap_or_default().checkpoint;
+        let lacks_checkpoint = is_up && self.is_member && self.knows_checkpoint < checkpoint;
+        self.announce_at = lacks_checkpoint.then(|| self.announce_at.unwrap_or(now));
+        if self.announce_at.is_some_and(|at| at <= now) {
+            self.announce_at = Some(now.plus(max_pause));
+            return Some(Due::Greeting { needs_reply: true });
+        }
+
         (self.reported.replace(is_up) != Some(is_up)).then_some(Due::Report { is_up })
     }
 

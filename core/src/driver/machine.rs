@@ -65,6 +65,8 @@ fn term_at(recovered: &Recovered, index: Index) -> Option<Term> {
 pub enum RestoreCheck {
     /// The state machine restored its snapshot, or takes none.
     Passed,
+    /// It reported success without reading the snapshot.
+    Unread,
     /// It read the snapshot and then rejected it. It may merely be refusing an empty state.
     Rejected(StateError),
     /// Its `restore` is the default, or fails without reading. Its snapshots must not replace the log.
@@ -86,7 +88,10 @@ pub fn check_restore<M>(
 ) -> Result<RestoreCheck, StateError> {
     let Some(snapshot) = serialize(machine) else { return Ok(RestoreCheck::Passed) };
     let mut source = Probe { rest: &snapshot, was_read: false };
-    let Err(error) = restore(machine, &mut source) else { return Ok(RestoreCheck::Passed) };
+    let Err(error) = restore(machine, &mut source) else {
+        let is_read = source.was_read || snapshot.is_empty();
+        return Ok(if is_read { RestoreCheck::Passed } else { RestoreCheck::Unread });
+    };
 
     if error.is::<RestoreUnsupported>() {
         return Ok(RestoreCheck::Unsupported(error));

@@ -26,6 +26,7 @@
 //! | `links`, `packet` | Greetings, and what travels between nodes | |
 //! | `store_job`, `applier`, `snapshot_job` | The three kinds of jobs | |
 //! | `snapshotter` | Takes and transfers snapshots | |
+//! | `watchdog` | Warns of jobs that do not end | |
 //! | `group` | The order of the rules for one group | the tokio runtime |
 //! | `compaction` | Removes the log behind a snapshot | the tokio runtime |
 //! | `machine` | The calls on a state machine | the tokio runtime |
@@ -55,6 +56,7 @@ mod snapshotter;
 mod store_job;
 mod turns;
 mod vote_gate;
+mod watchdog;
 
 use core::time::Duration;
 

@@ -18,6 +18,7 @@ use super::{
     snapshot_job::Reader,
     snapshotter::{Snapshotter, Step},
     store_job::{StoreQueue, StoreWork},
+    watchdog::Watchdog,
 };
 use crate::{
     self as raft, Event, GroupId, Index, Instant, Message, NodeId, Outcome, Raft, Recovered, Rejected,
@@ -30,6 +31,12 @@ const FOLLOW_UP: u64 = 20_000;
 
 /// The pause between two steps of the state machine's cleanup, in µs. Inputs are handled in between.
 const TIDY_PAUSE: u64 = 1_000;
+
+/// A store or a state machine that finishes nothing for this many election timeouts is reported.
+const PATIENCE: u32 = 5;
+
+/// The same for snapshots, each of which may have to write the whole state.
+const SNAPSHOT_PATIENCE: u32 = 300;
 
 const NEVER: Instant = Instant(u64::MAX);
 
@@ -57,6 +64,10 @@ pub struct NodeRules {
     tidy_at: Option<Instant>,
     /// A snapshot that the store has installed, until the core asks to restore it.
     installed: Option<Reader>,
+    snapshot_jobs_begun: u64,
+    snapshot_jobs_ended: u64,
+    /// For the jobs of the store, the state machine and the snapshots.
+    watchdogs: [Watchdog; 3],
     phase: Phase,
 }
 
@@ -107,6 +118,11 @@ impl NodeRules {
             reads: Vec::new(),
             tidy_at: None,
             installed: None,
+            snapshot_jobs_begun: 0,
+            snapshot_jobs_ended: 0,
+            watchdogs: [("Store", PATIENCE), ("Apply", PATIENCE), ("Snapshot", SNAPSHOT_PATIENCE)].map(
+                |(action, timeouts)| Watchdog::new(action, config.election_timeout.saturating_mul(timeouts)),
+            ),
             phase: Phase::Running,
         }
     }
@@ -475,7 +491,10 @@ impl NodeRules {
             JobResult::Failed(error) => return self.fail(core, now, *error),
             _ if !self.is_running() => None,
             JobResult::Machine(result) => self.snapshots.frozen(core.raft(), now, *result),
-            JobResult::Snapshot(result) => self.snapshots.finished(core.raft(), now, *result),
+            JobResult::Snapshot(result) => {
+                self.snapshot_jobs_ended = self.snapshot_jobs_ended.wrapping_add(1);
+                self.snapshots.finished(core.raft(), now, *result)
+            }
             // `finished` handles these.
             JobResult::Stored(_) | JobResult::Applied { .. } => None,
         };
@@ -490,6 +509,7 @@ impl NodeRules {
                 Step::Freeze => self.ready.push_back(Action::Apply(ApplyJob(MachineWork::Freeze))),
                 Step::Job(work) => {
                     let job = SnapshotJob { run: self.run, group: self.group, work: Box::new(work) };
+                    self.snapshot_jobs_begun = self.snapshot_jobs_begun.wrapping_add(1);
                     self.ready.push_back(Action::Snapshot(job));
                 }
                 Step::Send { to, control } => self.send(to, Payload::Control(Box::new(control))),
@@ -537,6 +557,8 @@ impl NodeRules {
             self.ready.push_back(Action::Apply(ApplyJob(MachineWork::Tidy)));
         }
 
+        self.check_jobs(core.raft(), now);
+
         let deadlines = [
             self.rules.deadline(core.raft()),
             // A message can draw a new election timeout without an event. It then ends no earlier than this.
@@ -545,9 +567,20 @@ impl NodeRules {
             self.store.deadline(),
             self.snapshots.deadline(self.applied),
             self.tidy_at,
+            self.watchdogs.iter().filter_map(Watchdog::deadline).min(),
         ];
         // A timer that is still due must not keep `poll` from returning.
         self.wake_at = deadlines.into_iter().flatten().min().unwrap_or(NEVER).max(now.plus(1));
+    }
+
+    fn check_jobs(&mut self, raft: &Raft, now: Instant) {
+        let store = self.store.progress();
+        let machine = (self.applied < raft.handed()).then_some(self.applied.0);
+        let snapshots = Some(self.snapshot_jobs_ended).filter(|ended| *ended != self.snapshot_jobs_begun);
+
+        for (watchdog, progress) in self.watchdogs.iter_mut().zip([store, machine, snapshots]) {
+            self.ready.extend(watchdog.check(now, progress).map(|text| Action::Warning(Warning(text))));
+        }
     }
 
     fn update_commit_hint(&mut self, raft: &Raft, now: Instant) {
@@ -590,6 +623,13 @@ impl NodeRules {
     fn stop(&mut self, core: &mut impl Core, now: Instant, error: Error) {
         if self.is_running() {
             self.phase = Phase::Stopping(error);
+
+            // What the core had queued is lost as in a crash, except that callers get their outcomes.
+            while let Some(action) = core.poll() {
+                if let raft::Action::Resolve { tokens, outcome } = action {
+                    self.resolve(tokens, outcome);
+                }
+            }
             suggest(core, now, raft::Input::StorageFailed);
         }
         self.wake();

@@ -23,8 +23,8 @@ pub struct Options {
     pub run: u64,
     /// When to take snapshots, and how much of the log to keep.
     pub snapshots: SnapshotRules,
-    /// A leader gives up leadership once its store has made no progress for this long. The default, `None`, means one
-    /// election timeout.
+    /// A leader gives up leadership once its store has made no progress for this long, which must be at least a heartbeat
+    /// interval. The default, `None`, means one election timeout.
     pub disk_stall_timeout: Option<Duration>,
 }
 
@@ -50,8 +50,8 @@ impl Options {
         // A sleeping follower relies on its transport to notice a leader whose host has died.
         check(self.config.quiesce_after.is_zero(), "a `Driver` does not quiesce; set quiesce_after to zero")?;
         check(
-            self.disk_stall_timeout.is_none_or(|timeout| !timeout.is_zero()),
-            "disk_stall_timeout is zero, so every write would count as a stall; leave it `None`",
+            self.disk_stall_timeout.is_none_or(|timeout| timeout >= self.config.heartbeat_interval),
+            "disk_stall_timeout is shorter than heartbeat_interval, at which it is checked; raise it or leave it `None`",
         )?;
         // A counter or a constant would repeat after a wipe, and hide it.
         check(self.run > u64::from(u32::MAX), NOT_RANDOM)

@@ -72,7 +72,7 @@ pub(super) struct Greeting {
     pub(super) group: u64,
     #[prost(uint64, tag = "3")]
     pub(super) to: u64,
-    /// The sender's link is down, so it needs a greeting in return.
+    /// The sender needs a greeting in return, because its link is down or it has a new checkpoint.
     #[prost(bool, tag = "4")]
     pub(super) needs_reply: bool,
     /// What is durable of the sender's history.

@@ -199,6 +199,11 @@ impl Reader {
     pub(super) fn info(&self) -> &SnapshotInfo {
         self.inner.info()
     }
+
+    /// Returns whether it has data, of which none was read as a [`Source`].
+    pub(super) fn is_unread(&self) -> bool {
+        self.offset == 0 && self.info().bytes > 0
+    }
 }
 
 impl Source for Reader {

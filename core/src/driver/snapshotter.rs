@@ -81,6 +81,8 @@ enum Incoming {
 pub(super) struct Outgoing {
     id: SendId,
     to: NodeId,
+    /// The term in which this node led. The core's may be later, before its events have ended the transfer.
+    term: Term,
     state: Sending,
     /// The offset of the last part that was sent since the last offer.
     served: Option<u64>,
@@ -152,6 +154,10 @@ impl Snapshotter {
             suggest(core, now, compaction.next_piece(rules, needed));
         }
 
+        while let Some((id, index)) = self.find_arrived(core.raft()) {
+            self.compaction.sent(id, Some(index), core.raft().commit());
+            suggest(core, now, Input::SnapshotSent { id, arrived: true });
+        }
         while let Some(id) = self.repeat_offers(core.raft(), now, &mut out) {
             self.compaction.sent(id, None, core.raft().commit());
             suggest(core, now, Input::SnapshotSent { id, arrived: false });
@@ -240,7 +246,8 @@ impl Snapshotter {
     /// Starts the transfer that the core has asked for.
     pub(super) fn send(&mut self, raft: &Raft, send: &SendSnapshot) -> Step {
         let SendSnapshot { id, to, .. } = *send;
-        let outgoing = Outgoing { id, to, state: Sending::Reading, served: None, offers: 0 };
+        let term = send.message.term;
+        let outgoing = Outgoing { id, to, term, state: Sending::Reading, served: None, offers: 0 };
         self.compaction.sending(id, to, raft.snapshot_id().index, outgoing);
         Step::Job(SnapshotWork::Open { id, commit: raft.commit() })
     }
@@ -258,7 +265,7 @@ impl Snapshotter {
 
         match part {
             Ok(Part { reader, offset, data }) => {
-                let chunk = Chunk { term: raft.term(), info: reader.info().clone(), offset, data };
+                let chunk = Chunk { term: outgoing.term, info: reader.info().clone(), offset, data };
                 outgoing.state = Sending::Waiting { reader, until };
                 Some(Step::Send { to, control: Control::Chunk(chunk) })
             }
@@ -297,6 +304,17 @@ impl Snapshotter {
         Some(Step::Job(SnapshotWork::Read { id: outgoing.id, reader, offset, max_bytes }))
     }
 
+    /// Returns a transfer whose snapshot the follower has acknowledged, and that snapshot's index. The core ends it by
+    /// itself, unless the log has since been compacted beyond the snapshot.
+    fn find_arrived(&mut self, raft: &Raft) -> Option<(SendId, Index)> {
+        self.compaction.sends().find_map(|outgoing| {
+            let Sending::Waiting { reader, .. } = &outgoing.state else { return None };
+            let index = reader.info().snapshot.last.index;
+            let peer = raft.progress().find(|peer| peer.id == outgoing.to)?;
+            (peer.match_index >= index).then_some((outgoing.id, index))
+        })
+    }
+
     /// Offers their snapshots again to the followers that are silent. Returns a transfer that must be given up.
     fn repeat_offers(&mut self, raft: &Raft, now: Instant, out: &mut impl FnMut(Step)) -> Option<SendId> {
         for outgoing in
@@ -311,7 +329,7 @@ impl Snapshotter {
             outgoing.offers = outgoing.offers.saturating_add(1);
             outgoing.served = None;
             let offer =
-                Chunk { term: raft.term(), info: reader.info().clone(), offset: 0, data: Bytes::new() };
+                Chunk { term: outgoing.term, info: reader.info().clone(), offset: 0, data: Bytes::new() };
             out(Step::Send { to: outgoing.to, control: Control::Chunk(offer) });
         }
         None

@@ -128,13 +128,14 @@ pub(super) struct StoreQueue {
     spare: Option<Box<StoreWork>>,
     /// When the store last got a write or a hint, unless it has settled since.
     written_at: Option<Instant>,
+    jobs_ended: u64,
     is_closed: bool,
 }
 
 impl StoreQueue {
     pub(super) fn new(run: u64, group: GroupId) -> Self {
         let empty = || Box::new(StoreWork { run, group, ..StoreWork::default() });
-        Self { next: empty(), spare: Some(empty()), written_at: None, is_closed: false }
+        Self { next: empty(), spare: Some(empty()), written_at: None, jobs_ended: 0, is_closed: false }
     }
 
     // ---- collecting ----
@@ -196,9 +197,15 @@ impl StoreQueue {
     #[inline(always)]
     pub(super) fn finished(&mut self, mut work: Box<StoreWork>) {
         work.hint = None;
+        self.jobs_ended = self.jobs_ended.wrapping_add(1);
         if !self.is_closed {
             self.spare = Some(work);
         }
+    }
+
+    /// Returns the number of jobs that have ended, if another is running.
+    pub(super) fn progress(&self) -> Option<u64> {
+        self.spare.is_none().then_some(self.jobs_ended)
     }
 
     /// Issues no further job, because the store has failed or the node has stopped.

@@ -23,9 +23,11 @@ pub(super) fn handle(shared: &Shared, notice: Notice) {
             warn!(%node, %group, %peer, %missing, "a follower's log is shorter than it acknowledged: {why}");
             shared.host.meters.state_mismatch();
         }
-        Notice::Stalled { stalled, to } => {
+        Notice::Stalled { stalled, to, is_transferring } => {
             count(&shared.counters.disk_stalls, 1);
-            warn!(%node, %group, ?stalled, ?to, "the store is stalled: transferring leadership");
+            if is_transferring {
+                warn!(%node, %group, ?stalled, ?to, "the store is stalled: transferring leadership");
+            }
         }
         Notice::SteppedDown { why } => {
             let why = why.map_or_else(|| "the others have not caught up".into(), |why| why.to_string());

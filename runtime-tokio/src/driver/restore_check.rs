@@ -25,6 +25,12 @@ pub(super) fn run(machine: &mut AnyMachine) -> Result<Option<String>, StateError
 
     match check_restore(machine, serialize, restore)? {
         RestoreCheck::Passed => Ok(None),
+        RestoreCheck::Unread => {
+            warn!(
+                "the state machine did not read a snapshot of its initial state; check that `restore` works"
+            );
+            Ok(None)
+        }
         RestoreCheck::Rejected(error) => {
             let why = chain(&*error);
             warn!(

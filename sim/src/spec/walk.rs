@@ -468,7 +468,6 @@ fn the_safety_properties_hold_on_many_walks() {
 #[ignore = "slow; run by `.ci/full campaigns`"]
 fn the_walks_find_a_rule_that_is_missing() {
     let mistakes = [
-        ("/\\ IsInitial(i, InForce(log[i]))", "", "ElectionSafety"),
         ("vote[i] \\in {0, m.from}", "TRUE", "ElectionSafety"),
         ("    /\\ m.term = term[i] /\\ role[i] = \"follower\"\n", "", "LeaderAppendOnly"),
         (

@@ -91,7 +91,7 @@ impl Node {
             }
             Action::Resolve { tokens, outcome } => {
                 let response = match outcome {
-                    Outcome::Read { .. } => Response::Done(self.applier.machine().machine().total),
+                    Outcome::Read { .. } => Response::Done(self.applier.machine()?.machine().total),
                     Outcome::Changed { index } => Response::Done(index.0),
                     // The client's session makes it safe to repeat a command whose outcome is unknown.
                     _ => Response::Retry(self.driver.raft().leader()),
@@ -127,7 +127,7 @@ impl Node {
     }
 
     fn now(&self) -> Instant {
-        Instant(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
+        Instant::from(self.started.elapsed())
     }
 }
 

@@ -28,6 +28,8 @@ enum Support {
     #[default]
     None,
     FreezeOnly,
+    /// `restore` does nothing.
+    Pretended,
     Full,
 }
 
@@ -103,6 +105,9 @@ impl StateMachine for Recorder {
     }
 
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
+        if self.snapshots == Support::Pretended {
+            return Ok(());
+        }
         if self.snapshots != Support::Full {
             return Err("not written yet".into());
         }
@@ -115,6 +120,7 @@ impl StateMachine for Recorder {
 struct Single {
     driver: Driver,
     applier: Applier<Recorder>,
+    calls: Arc<Mutex<Vec<String>>>,
     store: MemoryStore,
     now: Instant,
     replies: Vec<(Token, Bytes)>,
@@ -130,10 +136,12 @@ impl Single {
         options.snapshots.entries = 4;
         options.snapshots.keep_entries = 0;
 
+        let calls = machine.calls.clone();
         let (driver, applier) = Driver::open(&options, &mut store, machine, Instant(0))?;
         let mut single = Self {
             driver,
             applier,
+            calls,
             store,
             now: Instant(0),
             replies: Vec::new(),
@@ -149,7 +157,7 @@ impl Single {
             match action {
                 Action::Store(job) => self.driver.step(self.now, job.run(&mut self.store)).unwrap(),
                 Action::Snapshot(job) => {
-                    self.driver.step(self.now, job.run(&self.store.snapshots())).unwrap()
+                    self.driver.step(self.now, job.run(&self.store.snapshots())).unwrap();
                 }
                 Action::Apply(job) => match &mut self.held {
                     Some(held) => held.push(job),
@@ -184,7 +192,7 @@ impl Single {
     }
 
     fn take_calls(&self) -> Vec<String> {
-        std::mem::take(&mut self.applier.machine().calls.lock().unwrap())
+        std::mem::take(&mut self.calls.lock().unwrap())
     }
 }
 
@@ -220,6 +228,9 @@ fn an_entry_that_cannot_be_applied_stops_the_node_without_a_reply() {
     assert_eq!(node.replies, [(Token(0), "a".into())]);
     assert_eq!(node.take_calls()[2..], ["apply 2", "apply 3"]);
     assert_eq!(node.reports, ["the state machine failed: cannot apply entry 3@T1: unknown command"]);
+
+    // A read may have been confirmed before the failure was stepped.
+    assert_eq!(node.applier.machine().err().unwrap().to_string(), node.reports[0]);
 }
 
 #[test]
@@ -283,4 +294,18 @@ fn a_state_machine_with_checkpoints_is_frozen_only_at_one() {
 
     // Its storage is lost, and the log is compacted.
     assert_eq!(Single::open(&store, machine()).unwrap().take_calls()[..2], ["restore", "flush"]);
+}
+
+#[test]
+fn a_restore_that_reads_nothing_is_refused_at_any_start() {
+    let store = store_of(&[1]);
+    let open = |snapshots| Single::open(&store, Recorder { snapshots, ..Recorder::default() });
+    let expected = "`restore` returns without reading the snapshot";
+    assert!(open(Support::Pretended).err().unwrap().to_string().contains(expected));
+
+    let mut node = open(Support::Full).unwrap();
+    node.propose(&["a"; 5]);
+    node.run_for(SECOND);
+    let error = open(Support::Pretended).err().unwrap().to_string();
+    assert!(error.contains("cannot restore the snapshot at") && error.contains(expected), "{error}");
 }

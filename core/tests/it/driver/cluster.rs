@@ -228,7 +228,7 @@ impl Cluster {
     }
 
     pub(super) fn list(&self, id: u64) -> &[u64] {
-        &self.nodes[&id].process.as_ref().unwrap().applier.machine().0
+        &self.nodes[&id].process.as_ref().unwrap().applier.machine().unwrap().0
     }
 
     /// Returns the leader of the highest term.
@@ -320,7 +320,7 @@ impl Cluster {
         }
     }
 
-    fn run_job(&mut self, id: u64, lane: Lane) {
+    pub(super) fn run_job(&mut self, id: u64, lane: Lane) {
         let Node { store, process, .. } = self.nodes.get_mut(&id).unwrap();
         let process = process.as_mut().unwrap();
         let (_, job) = process.jobs.get_mut(&lane).unwrap().pop_front().unwrap();

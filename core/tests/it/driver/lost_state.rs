@@ -2,7 +2,7 @@
 
 use quorate_core::{
     NodeId, Store,
-    driver::{Error, Input, StateMismatch},
+    driver::{Error, Input, Packet, StateMismatch},
 };
 
 use super::cluster::{Cluster, Lane, MS, SECOND};
@@ -145,4 +145,55 @@ fn a_peer_must_greet_again_after_a_lost_connection() {
     cluster.isolated.clear();
     cluster.commit(1);
     cluster.run_until("node 2 catches up", |cluster| cluster.list(2) == [0, 1]);
+}
+
+#[test]
+fn a_checkpoint_is_announced_until_the_peers_have_it() {
+    let mut cluster = Cluster::new();
+    cluster.run_for(10 * SECOND);
+    let copy = copy(&cluster);
+    cluster.commit(1);
+
+    // The first announcement is lost, and no later commit causes another checkpoint.
+    cluster.run_for(4900 * MS);
+    cluster.isolated.insert(3);
+    cluster.run_for(300 * MS);
+    cluster.isolated.clear();
+    cluster.run_for(500 * MS);
+
+    cluster.sent.clear();
+    cluster.run_for(SECOND);
+    assert!(cluster.sent.iter().all(|(.., packet)| packet.message().is_some()), "the greetings end");
+
+    roll_back(&mut cluster, &copy);
+    assert_fenced(&mut cluster);
+}
+
+/// A virtual machine that has resumed from an image sends such a greeting.
+#[test]
+fn a_greeting_from_before_a_checkpoint_does_not_restore_a_link() {
+    let mut cluster = Cluster::new();
+    let is_greeting =
+        |(from, to, packet): &&(u64, u64, Packet)| (*from, *to) == (2, 1) && packet.message().is_none();
+    let (.., old) = cluster.sent.iter().rfind(is_greeting).unwrap().clone();
+    cluster.run_for(10 * SECOND);
+
+    cluster.isolated.insert(2);
+    cluster.step(1, Input::Disconnected { peer: NodeId(2) });
+    cluster.sent.clear();
+    cluster.step(1, Input::Receive(old));
+    cluster.run_for(500 * MS);
+    assert!(
+        cluster.sent.iter().all(|(from, to, packet)| (*from, *to) != (1, 2) || packet.message().is_none())
+    );
+}
+
+/// It would otherwise serve its clients as a cluster of its own.
+#[test]
+fn a_wiped_node_that_was_created_with_other_voters_stops_too() {
+    let mut cluster = Cluster::new();
+    cluster.kill(3);
+    cluster.create(3, &[3]);
+    assert_fenced(&mut cluster);
+    cluster.commit(1);
 }

@@ -8,8 +8,9 @@ use quorate_core::{
 };
 
 use super::{
-    cluster::{Cluster, List, SECOND, options, store_of},
+    cluster::{Cluster, Lane, List, SECOND, options, store_of},
     operation::change,
+    snapshots::small_snapshots,
 };
 
 const RUN: u64 = 0x1234_5678_9abc_def0;
@@ -24,7 +25,10 @@ fn invalid_options_are_explained_and_leave_the_store_unused() {
         (|options| options.config.quiesce_after = Duration::from_secs(5), "set quiesce_after to zero"),
         (|options| options.config.heartbeat_interval = Duration::ZERO, "heartbeat_interval (µs) is 0"),
         (|options| options.config.group = GroupId(7), "the store has no group 7"),
-        (|options| options.disk_stall_timeout = Some(Duration::ZERO), "disk_stall_timeout is zero"),
+        (
+            |options| options.disk_stall_timeout = Some(Duration::from_millis(1)),
+            "shorter than heartbeat_interval",
+        ),
     ];
     let mut store = store_of(&[1]);
     for (mistake, expected) in mistakes {
@@ -141,4 +145,37 @@ fn the_result_of_an_earlier_run_is_ignored() {
 
     new.step(now, current.run(&mut store)).unwrap();
     new.step(now, Input::propose(Token(1), &[0; 8])).unwrap();
+}
+
+#[test]
+fn the_end_of_time_causes_no_endless_loop() {
+    let mut store = store_of(&[1, 2]);
+    let (mut driver, _) = Driver::open(&options(1, RUN), &mut store, List::default(), Instant(0)).unwrap();
+    let end = Instant(u64::MAX);
+    driver.step(end, Input::Disconnected { peer: NodeId(2) }).unwrap();
+    assert!(std::iter::from_fn(|| driver.poll(end)).take(100).count() < 100);
+}
+
+#[test]
+fn the_store_of_another_node_is_refused() {
+    let mut store = store_of(&[1, 2]);
+    let mut open =
+        |id| Driver::open(&options(id, RUN + id), &mut store, List::default(), Instant(0)).map(drop);
+    open(1).unwrap();
+    assert!(open(2).unwrap_err().to_string().contains("the store belongs to node 1, but `config.id` is 2"));
+}
+
+#[test]
+fn a_job_that_does_not_end_is_reported_once() {
+    for lane in [Lane::Store, Lane::Apply, Lane::Snapshot] {
+        let mut cluster = Cluster::tuned(small_snapshots);
+        cluster.stalled.insert((3, lane));
+        (1..30).for_each(|number| cluster.commit(number));
+        cluster.run_for(4 * SECOND);
+        assert!(cluster.nodes[&3].warnings.is_empty());
+
+        cluster.run_for(700 * SECOND);
+        let [warning] = &cluster.nodes[&3].warnings[..] else { panic!("{:?}", cluster.nodes[&3].warnings) };
+        assert!(warning.starts_with(&format!("no job of `Action::{lane:?}` has ended for")), "{warning}");
+    }
 }

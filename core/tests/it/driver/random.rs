@@ -89,14 +89,15 @@ fn run(seed: u64) -> usize {
         match (answer, requests.writes.get(token), requests.reads.get(token)) {
             (Answer::Applied(position), Some(number), _) => assert_eq!(list[*position as usize - 1], *number),
             (Answer::Read(seen), _, Some(floor)) => {
-                assert!(list.starts_with(seen) && seen.len() as u64 >= *floor)
+                assert!(list.starts_with(seen) && seen.len() as u64 >= *floor);
             }
             _ => {}
         }
     }
     for node in cluster.nodes.values() {
         assert!(node.stopped.is_none(), "{:?}", node.stopped);
-        assert!(node.warnings.iter().all(|text| text.contains("no progress")), "{:?}", node.warnings);
+        let is_about_a_stall = |text: &String| text.contains("no progress") || text.starts_with("no job of");
+        assert!(node.warnings.iter().all(is_about_a_stall), "{:?}", node.warnings);
     }
     cluster
         .nodes

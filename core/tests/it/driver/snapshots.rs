@@ -1,6 +1,9 @@
 //! Taking snapshots, and catching up from one.
 
-use quorate_core::{Event, GroupId, Index, Snapshots, Store, driver::Options};
+use quorate_core::{
+    Body, Event, GroupId, Index, Instant, Message, Snapshots, Store, Term,
+    driver::{Input, Options},
+};
 
 use super::cluster::{Cluster, Lane, MS, SECOND};
 
@@ -145,4 +148,47 @@ fn a_snapshot_that_fails_is_reported_and_taken_again() {
 
     drop(obstacle);
     cluster.run_until("the leader compacts", |cluster| cluster.raft(1).status().base.index > Index(20));
+}
+
+#[test]
+fn a_follower_that_falls_behind_during_a_transfer_gets_the_next_snapshot_soon() {
+    let mut cluster = with_node_behind();
+    cluster.tune = |options| {
+        small_snapshots(options);
+        options.snapshots.hold_bytes = 1;
+    };
+    (1..=2).for_each(|id| cluster.restart(id));
+    cluster.commit(200);
+    cluster.stalled.insert((3, Lane::Snapshot));
+    cluster.start(3);
+    cluster.run_for(500 * MS);
+
+    (201..300).for_each(|number| cluster.commit(number));
+    cluster.run_for(100 * MS);
+    cluster.stalled.clear();
+    let took = cluster.run_until("node 3 catches up", |cluster| cluster.list(3).len() == 300);
+    assert_eq!(installs(&cluster), 2);
+    assert!(took < 2 * SECOND, "{took}");
+}
+
+/// The follower would take the sender for the leader of the new term.
+#[test]
+fn a_deposed_leader_sends_no_part_in_the_new_term() {
+    let mut cluster = with_node_behind();
+    cluster.stalled.insert((1, Lane::Snapshot));
+    cluster.start(3);
+    cluster.run_for(500 * MS);
+
+    // Node 1 hears of the next term, and finishes reading its snapshot before it polls.
+    let (.., packet) = cluster.sent.iter().rfind(|(from, to, _)| (*from, *to) == (2, 1)).unwrap();
+    let term = Term(cluster.raft(1).term().0 + 1);
+    let news = packet.with_message(Message { term, body: Body::Commit { commit: Index(0) } });
+    let now = Instant(cluster.now);
+    cluster.process(1).driver.step(now, Input::Receive(news)).unwrap();
+    cluster.sent.clear();
+    cluster.run_job(1, Lane::Snapshot);
+
+    let parts: Vec<_> = cluster.sent.iter().map(|(.., packet)| format!("{packet:?}")).collect();
+    let part = parts.iter().find(|packet| packet.contains("Chunk")).unwrap();
+    assert!(part.contains(&format!("Chunk {{ term: {:?}", Term(term.0 - 1))), "{part}");
 }

@@ -14,7 +14,12 @@ use super::cluster::Latest;
 const ROUNDS: u64 = 300;
 
 /// Runs three drivers that all get a proposal in each round, and replays their recordings.
-fn record_and_replay(time_of_round: impl Fn(u64) -> Instant) -> Result<FlightReport, FlightError> {
+///
+/// In the round `careless`, the nodes drop their apply jobs, so that they stop at the next one.
+fn record_and_replay(
+    time_of_round: impl Fn(u64) -> Instant,
+    careless: Option<u64>,
+) -> Result<FlightReport, FlightError> {
     let ids = [1, 2, 3].map(NodeId);
     let mut nodes = ids.map(|id| {
         let options = Options::new("test", Config::new(id), id.0 << 40);
@@ -40,8 +45,9 @@ fn record_and_replay(time_of_round: impl Fn(u64) -> Instant) -> Result<FlightRep
                     }
                     Action::Store(job) => inboxes[slot].push_back(job.run(store)),
                     Action::Snapshot(job) => inboxes[slot].push_back(job.run(&store.snapshots())),
-                    Action::Apply(job) => inboxes[slot].push_back(applier.run(job, |_, _| {})),
-                    Action::Stop(error) => panic!("{error}"),
+                    Action::Apply(_) if careless == Some(round) => {}
+                    Action::Apply(job) => driver.step(now, applier.run(job, |_, _| {})).unwrap(),
+                    Action::Stop(error) => assert!(careless.is_some(), "{error}"),
                     _ => {}
                 }
             }
@@ -57,13 +63,19 @@ fn record_and_replay(time_of_round: impl Fn(u64) -> Instant) -> Result<FlightRep
 
 #[test]
 fn recorded_drivers_follow_the_contract() {
-    let report = record_and_replay(|round| Instant(round * 10_000)).unwrap();
+    let report = record_and_replay(|round| Instant(round * 10_000), None).unwrap();
     assert_eq!(report.nodes.len(), 3);
     assert!(report.committed > ROUNDS / 2, "{}", report.committed);
 }
 
 #[test]
 fn a_clock_that_wraps_is_named() {
-    let error = record_and_replay(|round| Instant(round * 10_000 % 2_000_000)).unwrap_err();
+    let error = record_and_replay(|round| Instant(round * 10_000 % 2_000_000), None).unwrap_err();
     assert!(error.to_string().contains("rule 1: the time of node"), "{error}");
+}
+
+#[test]
+fn a_driver_that_stops_between_two_actions_breaks_no_rule() {
+    let report = record_and_replay(|round| Instant(round * 10_000), Some(100)).unwrap();
+    assert!((50..150).contains(&report.committed), "{}", report.committed);
 }
