@@ -72,7 +72,7 @@ fn run(args: &[&str]) -> Result<()> {
         ["run", id, dir] => serve(&nodes, node_id(id)?, dir, None)?,
         ["run", id, dir, entries] => serve(&nodes, node_id(id)?, dir, Some(parse(entries)?))?,
         ["load", clients, seconds] => {
-            client::load(&nodes, parse(clients)?, Duration::from_secs(parse(seconds)?))?
+            client::load(&nodes, parse(clients)?, Duration::from_secs(parse(seconds)?))?;
         }
         _ => {
             let line = command.join(" ");

@@ -99,7 +99,7 @@ impl Node {
                 tokens.iter().for_each(|token| self.respond(token, &response));
             }
             Action::Event(Event::Leader { term, leader: Some(leader) }) => {
-                println!("node {leader} leads term {term}")
+                println!("node {leader} leads term {term}");
             }
             Action::Event(Event::Membership { membership: new, .. }) => println!("voters {:?}", new.voters()),
             Action::Event(Event::Installed { last }) => println!("installed the leader's snapshot at {last}"),

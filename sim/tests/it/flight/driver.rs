@@ -41,7 +41,7 @@ fn record_and_replay(
             while let Some(action) = driver.poll(now) {
                 match action {
                     Action::Send { to, packet } => {
-                        inboxes[to.0 as usize - 1].push_back(Input::Receive(packet))
+                        inboxes[to.0 as usize - 1].push_back(Input::Receive(packet));
                     }
                     Action::Store(job) => inboxes[slot].push_back(job.run(store)),
                     Action::Snapshot(job) => inboxes[slot].push_back(job.run(&store.snapshots())),
