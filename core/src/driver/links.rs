@@ -98,7 +98,7 @@ pub(super) enum Refusal {
     },
 }
 
-/// Begins `run` in a history that was just loaded. The result must be durable before [`Links::new`] gets it.
+/// Begins `run` in a history that was just loaded. The result must be durable before `Links::new` gets it.
 pub fn begin_run(history: &mut History, id: NodeId, run: u64, recovered: &Recovered) {
     let is_first_start = history.position().is_none() && recovered.last == Index(0);
     if is_first_start && recovered.base_membership.contains(id) {
