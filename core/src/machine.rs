@@ -4,7 +4,7 @@ use alloc::{boxed::Box, vec::Vec};
 use bytes::Bytes;
 use core::{error::Error, fmt};
 
-use crate::{Entry, LogId, Membership};
+use crate::{Entry, LogId, Membership, Run};
 
 /// An error from flushing, writing or restoring a state machine's state.
 pub type StateError = Box<dyn Error + Send + Sync>;
@@ -62,6 +62,11 @@ pub trait StateMachine: Send + 'static {
     fn is_brief(&self, _command: &Entry) -> bool {
         false
     }
+
+    /// Shows the entries that are about to be applied, so that work which they make obsolete can be skipped. A driver
+    /// need not call this.
+    #[doc(hidden)]
+    fn look_ahead(&mut self, _entries: &[Run]) {}
 
     /// Called when a membership is committed at `id`. Does nothing by default.
     fn membership(&mut self, _id: LogId, _membership: &Membership) {}

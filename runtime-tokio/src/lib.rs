@@ -200,4 +200,7 @@ pub use types::{
     status::{Counts, Leadership, NodeStatus, Progress},
 };
 #[doc(hidden)]
-pub use types::{machine::AnyMachine, reply::AnyReply};
+pub use {
+    snapshot::SnapshotGuard,
+    types::{machine::AnyMachine, reply::AnyReply},
+};

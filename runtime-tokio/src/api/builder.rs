@@ -13,6 +13,7 @@ use super::{
 use crate::telemetry::record::Recording;
 use crate::{
     host::{Host, HostBuilder},
+    snapshot::SnapshotGuard,
     telemetry::metrics::MetricsLevel,
     transport::Transport,
     types::{
@@ -167,6 +168,13 @@ impl<S: StateMachine> Builder<S> {
     /// lengthen the command.
     pub fn stamp_proposals(mut self, stamp: impl Fn(Bytes) -> Bytes + Send + Sync + 'static) -> Self {
         self.settings.stamp = Some(Box::new(stamp));
+        self
+    }
+
+    /// Lets `guard` decide which states may be stored and sent.
+    #[doc(hidden)]
+    pub fn guard_snapshots(mut self, guard: Arc<dyn SnapshotGuard>) -> Self {
+        self.settings.guard = Some(guard);
         self
     }
 

@@ -15,7 +15,8 @@ use crate::{
     divergence::{Agreement, Divergence},
     feed::Feed,
     request::{Retry, Shared, inbox::DriverStatus, pending::AdminOp},
-    snapshot::{SnapshotCounts, SnapshotProgress},
+    snapshot::{SnapshotCounts, SnapshotGuard, SnapshotProgress},
+    transport::BoxFuture,
     types::{
         consistency::Consistency,
         error::{
@@ -176,6 +177,32 @@ impl<S: StateMachine> Node<S> {
     /// See [`SnapshotError`]. Cancelling the call does not cancel the snapshot.
     pub async fn snapshot(&self) -> Result<LogId, SnapshotError> {
         self.shared().snapshot().await
+    }
+
+    /// Like [`Builder::guard_snapshots`], for a node that runs. Does nothing if it has a guard.
+    #[doc(hidden)]
+    pub fn guard_snapshots(&self, guard: Arc<dyn SnapshotGuard>) {
+        self.shared().guard.get_or_init(|| guard);
+    }
+
+    /// Waits until the [guard](Builder::guard_snapshots) lets the state that was just frozen at `at` be written.
+    ///
+    /// # Errors
+    /// Why it must not be.
+    #[doc(hidden)]
+    pub async fn approve_backup(&self, at: Index) -> Result<(), String> {
+        let Some(guard) = self.shared().guard.get() else { return Ok(()) };
+        guard.approve(at, false).await
+    }
+
+    /// Replaces the state with a snapshot at or after `least` from one of `sources`, and applies the log again from
+    /// there. The [guard](Builder::guard_snapshots) must be in doubt until then, so that the log is kept.
+    ///
+    /// # Errors
+    /// If no source provides a snapshot, which leaves the state as it was, or if the node stops.
+    #[doc(hidden)]
+    pub fn replace_state(&self, sources: Vec<NodeId>, least: Index) -> BoxFuture<Result<(), String>> {
+        Box::pin(self.shared().clone().replace_state(sources, least))
     }
 
     /// Releases unused store space, like [`Host::reclaim`](crate::Host::reclaim). This affects the whole

@@ -28,7 +28,7 @@ use crate::{
     },
     host::{self, GroupSlot, Host, HostBuilder, Open, Opening, SlotError},
     request::{Shared, Stamp, inbox::Limits},
-    snapshot::scrub::DEFAULT_SCRUB_INTERVAL,
+    snapshot::{SnapshotGuard, scrub::DEFAULT_SCRUB_INTERVAL},
     transport::BoxFuture,
     types::{
         config::{
@@ -54,6 +54,7 @@ pub(super) struct Settings {
     pub(super) feed_bytes: usize,
     pub(super) compare_state_every: Option<NonZeroU64>,
     pub(super) stamp: Option<Stamp>,
+    pub(super) guard: Option<Arc<dyn SnapshotGuard>>,
     pub(super) leader_preference: u8,
     /// The validation error from [`Builder::with_config`](crate::Builder::with_config), reported at start.
     pub(super) config_error: Option<NodeConfigError>,
@@ -87,6 +88,7 @@ impl Settings {
             feed_bytes: DEFAULT_FEED_BYTES,
             compare_state_every: None,
             stamp: None,
+            guard: None,
             leader_preference: 0,
             config_error: None,
             #[cfg(feature = "record")]
@@ -157,6 +159,9 @@ impl Settings {
         );
         if let Some(stamp) = self.stamp {
             shared.stamp.get_or_init(|| stamp);
+        }
+        if let Some(guard) = self.guard {
+            shared.guard.get_or_init(|| guard);
         }
 
         // From here on the store thread may have the group open. The guard closes it, even if this future is

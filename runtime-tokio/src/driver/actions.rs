@@ -9,7 +9,7 @@ use super::{Driver, apply::Job, events, notices};
 use crate::{
     host,
     request::pending::PendingRead,
-    snapshot::{SnapshotEvent, Taken},
+    snapshot::{Rewind, SnapshotEvent, Taken},
 };
 
 /// The commands and reads that may run inline in one iteration, and the largest inline batch. More work than
@@ -155,6 +155,16 @@ impl Driver {
                 if let Some(checkpoints) = self.snapshots.checkpoints() {
                     checkpoints.finished(at);
                 }
+            }
+            SnapshotEvent::Rewind(step, answer) => {
+                if let Rewind::Restore(reader) = &step {
+                    // A leader's snapshot has replaced the state meanwhile.
+                    if reader.info().snapshot.last.index <= self.snapshots.newest() {
+                        return drop(answer.send(None));
+                    }
+                    self.snapshots.rewinding(reader.info());
+                }
+                self.submit_job(Job::Rewind(step, answer), false);
             }
             SnapshotEvent::Freeze(answer) => {
                 if let Some(checkpoints) = self.snapshots.checkpoints() {

@@ -4,6 +4,8 @@
 //! delay heartbeats. Work that is marked as brief runs inline on the driver task if the queue is empty, since
 //! waking a thread would take longer than the work.
 
+mod rewind;
+
 use std::{
     any::Any,
     collections::VecDeque,
@@ -25,6 +27,7 @@ use quorate_core::{
 };
 use tokio::sync::oneshot;
 
+use self::rewind::Rewound;
 use super::{checkpoints::Checkpointer, restore_check};
 use crate::{
     divergence::DivergenceDetector,
@@ -33,7 +36,7 @@ use crate::{
         Shared,
         pending::{PendingRead, Responder},
     },
-    snapshot::{AnyReader, AnySnapshots, AnySource, FreezeResponder, SnapshotEvent},
+    snapshot::{AnyReader, AnySnapshots, AnySource, FreezeResponder, Rewind, RewindResponder, SnapshotEvent},
     telemetry::metrics::{SnapshotKind, SnapshotMeter},
     types::{
         error::{StartError, StopReason, chain, panic_message},
@@ -67,6 +70,8 @@ pub(crate) enum Job {
         /// The store to open it from otherwise.
         store: Arc<dyn AnySnapshots>,
     },
+    /// Take a step of replacing the state. Other jobs wait from the first step to the last.
+    Rewind(Rewind, RewindResponder),
     /// Begin a checkpoint, and freeze the state there for these callers.
     Checkpoint(Vec<FreezeResponder>),
     /// Run a read, after all earlier jobs.
@@ -109,6 +114,7 @@ pub(crate) struct Applier {
     cleanup_queued: bool,
     /// `None` until the first checkpoint.
     checkpointer: Option<Checkpointer>,
+    rewound: Option<Rewound>,
     alive: Alive,
 }
 
@@ -131,9 +137,12 @@ impl Worker<Job> for Applier {
         match job {
             Job::Apply { entries, .. } => self.are_inline(entries),
             Job::Read(read) => read.is_inline(),
-            Job::Applied(_) | Job::Start(_) | Job::Restore { .. } | Job::Checkpoint(_) | Job::Cleanup => {
-                false
-            }
+            Job::Applied(_)
+            | Job::Start(_)
+            | Job::Restore { .. }
+            | Job::Rewind(..)
+            | Job::Checkpoint(_)
+            | Job::Cleanup => false,
         }
     }
 }
@@ -169,6 +178,7 @@ impl Applier {
             unflushed: false,
             cleanup_queued: false,
             checkpointer: None,
+            rewound: None,
             alive,
         }
     }
@@ -177,6 +187,11 @@ impl Applier {
         // Pop one at a time. After a panic the remaining jobs are dropped only once the stop reason is set,
         // so their callers see it.
         while let Some(next) = jobs.front() {
+            if let Some(rewound) = self.rewound.as_mut().filter(|_| !matches!(next, Job::Rewind(..))) {
+                rewound.deferred.extend(jobs.pop_front());
+                continue;
+            }
+
             // A state machine may buffer its changes until it is flushed.
             if !matches!(next, Job::Apply { .. }) {
                 self.flush()?;
@@ -195,6 +210,7 @@ impl Applier {
                 Job::Read(read) => read.run(&self.machine, &self.at),
                 Job::Apply { entries, waiting, submitted } => self.apply(&entries, waiting, submitted)?,
                 Job::Restore { snapshot, opened, store } => self.restore(*snapshot, opened, &*store)?,
+                Job::Rewind(step, answer) => self.rewind(step, answer, jobs)?,
                 Job::Checkpoint(freezes) => self.checkpoint(freezes)?,
                 Job::Cleanup => {
                     self.cleanup_queued = false;
@@ -427,6 +443,8 @@ fn apply(
     at: &mut Snapshot,
     detector: Option<&Arc<DivergenceDetector>>,
 ) -> Result<Option<usize>, StateError> {
+    machine.look_ahead(runs.as_slice());
+
     let mut applied = 0;
     for entry in runs.iter().flat_map(Run::entries) {
         if quit.load(Relaxed) {

@@ -38,6 +38,11 @@ impl CheckpointSchedule {
         self.durable
     }
 
+    /// Records that the last checkpoint is of a state that is being replaced.
+    pub(super) const fn forget(&mut self) {
+        self.durable = Index(0);
+    }
+
     pub(super) const fn submitted(&mut self, bytes: u64) {
         self.bytes += bytes;
     }

@@ -79,7 +79,7 @@ impl Markers {
             if let Some((error, _)) = failure.as_ref().filter(|(_, retry)| began < *retry) {
                 return Err(error.clone());
             }
-            let taken = shared.snapshot().await.map_err(|error| error.to_string());
+            let taken = shared.snapshot_for_peer().await.map_err(|error| error.to_string());
             *failure = taken.clone().err().map(|error| (error, began + began.elapsed() * RETRY_FACTOR));
             let last = taken?;
             find(last.index).await.ok_or_else(|| format!("this node has no snapshot at {last}"))

@@ -3,13 +3,13 @@
 
 use std::{
     cmp::Ordering::{Equal, Greater, Less},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use quorate_core::{
-    Body, Event, Frozen, Index, Input, Instant, Mode, Raft, Recovered, SendId, SendSnapshot, Snapshot, Write,
-    WriteSeq,
+    Body, Event, Frozen, Index, Input, Instant, Mode, Raft, Recovered, SendId, SendSnapshot, Snapshot,
+    SnapshotInfo, Write, WriteSeq,
     driver::{SnapshotRules, SnapshotSchedule, internal::Compaction},
 };
 use tokio::{task::AbortHandle, time::sleep};
@@ -25,7 +25,7 @@ use crate::{
     host,
     request::{Shared, pending::SnapshotResponder},
     snapshot::{
-        SnapshotEvent, Taken,
+        SnapshotEvent, SnapshotGuard, Taken,
         erased::AnySnapshots,
         error::TakeError,
         scheduler::SnapshotScheduler,
@@ -64,6 +64,9 @@ pub(crate) struct SnapshotManager {
     refresh: bool,
     /// Present if the state machine takes checkpoints.
     markers: Option<Box<Markers>>,
+    guard: Arc<OnceLock<Arc<dyn SnapshotGuard>>>,
+    /// The guard's [`obsolete_through`](SnapshotGuard::obsolete_through) at the last check for compaction.
+    last_obsolete: Index,
 }
 
 /// Why a snapshot is taken.
@@ -116,6 +119,8 @@ impl SnapshotManager {
         Self {
             policy: rules,
             markers,
+            guard: shared.guard.clone(),
+            last_obsolete: Index(0),
             min_pause: policy.min_pause,
             compaction: Compaction::new(log),
             scheduler: shared.host.scheduler.clone(),
@@ -158,6 +163,11 @@ impl SnapshotManager {
         self.markers.as_mut().map(|markers| &mut markers.checkpoints)
     }
 
+    /// Returns the last index of the newest snapshot.
+    pub(super) const fn newest(&self) -> Index {
+        self.compaction.log.snapshot()
+    }
+
     pub(super) fn applied(&mut self, up_to: Index) {
         self.compaction.log.applied(up_to);
     }
@@ -187,7 +197,7 @@ impl SnapshotManager {
     /// Returns when the next snapshot, checkpoint, repair or scrub is due.
     pub(super) fn wake_at(&self, now: Instant, applied: Index) -> Option<Instant> {
         let waits = self.taking.is_none() && !self.unsupported;
-        let due = self.policy.due_at(&self.compaction.log).filter(|_| waits);
+        let due = self.due_at(applied).filter(|_| waits);
         let due = due.map(|due| Instant(u64::try_from(due.as_micros()).unwrap_or(u64::MAX)));
         let checkpoint = self.markers.as_ref().and_then(|markers| markers.checkpoints.due_at(applied));
         // `poll` has already handled what is due now.
@@ -222,8 +232,10 @@ impl SnapshotManager {
             // No marker replaces the snapshot while it is being sent, or between two attempts.
             self.compaction.log.attempted(elapsed, self.min_pause.max(RETRY * 5));
         }
-        let due =
-            !self.unsupported && self.policy.due_at(&self.compaction.log).is_some_and(|due| due <= elapsed);
+        if self.requested.is_empty() && self.guard.get().is_some_and(|guard| guard.is_in_doubt()) {
+            return;
+        }
+        let due = !self.unsupported && self.due_at(applied).is_some_and(|due| due <= elapsed);
         let repair = !self.unsupported && self.repairs.repair_due().is_some_and(|due| due <= now);
         let refresh = applied > self.compaction.log.snapshot() && std::mem::take(&mut self.refresh);
         let cause = match &self.markers {
@@ -247,11 +259,30 @@ impl SnapshotManager {
         self.take_snapshot(shared, cause);
     }
 
+    /// Returns when the next automatic snapshot is due.
+    fn due_at(&self, applied: Index) -> Option<Duration> {
+        let mut rules = self.policy;
+        if (self.compaction.log.snapshot().next()..=applied).contains(&self.obsolete_through()) {
+            rules.entries = 1;
+            rules.size_percent = 0;
+        }
+        rules.due_at(&self.compaction.log)
+    }
+
     /// Returns the rules that apply now.
     fn rules(&self) -> SnapshotRules {
+        let mut rules = self.policy;
+        if self.compaction.log.base() < self.obsolete_through() {
+            rules.keep_entries = 0;
+        }
+
         let is_transferring = self.compaction.is_holding_log();
         let markers = self.markers.as_ref().filter(|_| is_transferring);
-        markers.map_or(self.policy, |markers| markers.during_transfer(self.policy))
+        markers.map_or(rules, |markers| markers.during_transfer(rules))
+    }
+
+    fn obsolete_through(&self) -> Index {
+        self.guard.get().map_or(Index(0), |guard| guard.obsolete_through())
     }
 
     fn take_snapshot(&mut self, shared: &Arc<Shared>, cause: Cause) {
@@ -324,6 +355,16 @@ impl SnapshotManager {
         }
     }
 
+    /// Records that the state machine is going back to a snapshot that was fetched from a peer.
+    pub(super) fn rewinding(&mut self, info: &SnapshotInfo) {
+        self.compaction.log.published(info.snapshot.last.index, info.bytes);
+        self.compaction.check_again();
+        if let Some(markers) = &mut self.markers {
+            markers.published(info.bytes);
+            markers.checkpoints.forget();
+        }
+    }
+
     pub(super) fn damaged(&mut self, now: Instant, meter: &Meter) {
         self.repairs.damaged(now, meter);
     }
@@ -338,6 +379,10 @@ impl SnapshotManager {
 
     /// Returns whether something has changed that may allow more compaction, and clears that flag.
     pub(super) fn take_compaction_check(&mut self, raft: &Raft) -> bool {
+        let obsolete = self.obsolete_through();
+        if std::mem::replace(&mut self.last_obsolete, obsolete) != obsolete {
+            self.compaction.check_again();
+        }
         self.compaction.take_check(raft, &self.policy)
     }
 
@@ -396,6 +441,7 @@ impl SnapshotManager {
             message: send.message,
             least,
             helpers: helpers.iter().map(|peer| peer.id).collect(),
+            may_send_own: self.guard.get().is_none_or(|guard| guard.may_send(at)),
         };
         let (runtime, shared, id) = (&shared.host.runtime, shared.clone(), send.id);
         let task = runtime.spawn(async move {
@@ -461,6 +507,7 @@ async fn freeze_and_write(
         stopped = shared.until_stopped() => return Err(stopped.into()),
         permit = scheduler.taking.clone().acquire_owned() => permit.map_err(|closed| failed(closed.to_string()))?,
     };
+    let is_marker = matches!(cause, Cause::Marker(_));
     let frozen = match cause {
         Cause::Requested => shared.freeze(Consistency::Stale).await,
         // Bypass the limit on reads, so that busy readers cannot make the log grow without bound.
@@ -481,6 +528,13 @@ async fn freeze_and_write(
         Less => return Err(SnapshotError::Superseded),
         Equal if !lost => return Ok(Taken { last, bytes: None }),
         Equal | Greater => {}
+    }
+    if !is_marker {
+        tokio::select! {
+            biased;
+            stopped = shared.until_stopped() => return Err(stopped.into()),
+            approved = shared.approve_snapshot(last.index) => approved.map_err(failed)?,
+        }
     }
     let (node, group, meter) = (shared.id(), shared.group, shared.meter.clone());
     let (runner, cancelled) = (scheduler.runner.clone(), cancel.clone());

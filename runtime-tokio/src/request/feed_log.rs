@@ -1,8 +1,8 @@
-//! Reads the log for feeds that have fallen behind the in-memory buffer.
+//! Reads the log for feeds that have fallen behind the in-memory buffer, and for a state machine that was rewound.
 
-use std::sync::Weak;
+use std::{ops::RangeInclusive, sync::Weak};
 
-use quorate_core::{Index, Load, LoadId, Loaded};
+use quorate_core::{Few, Index, Load, LoadId, Loaded, Run};
 use tokio::sync::oneshot;
 
 use super::Shared;
@@ -20,6 +20,15 @@ pub(crate) struct NodeLog(Weak<Shared>);
 impl NodeLog {
     pub(crate) const fn new(node: Weak<Shared>) -> Self {
         Self(node)
+    }
+
+    /// Loads the first entries of `range`. Returns `None` if they are compacted, or the node has stopped.
+    pub(super) async fn entries(&self, range: RangeInclusive<Index>, max_bytes: usize) -> Option<Few<Run>> {
+        let load = Load { id: LoadId::default(), first: *range.start(), last: *range.end(), max_bytes };
+        match self.submit(load).ok()?.await.ok()? {
+            Loaded::Entries(entries) => Some(entries),
+            Loaded::Compacted => None,
+        }
     }
 
     /// Queues a load and returns the channel for its result.

@@ -28,6 +28,7 @@ mod preference;
 mod propose;
 mod published;
 mod read;
+mod replace;
 mod retry;
 mod snapshots;
 mod state;

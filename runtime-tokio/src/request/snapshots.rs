@@ -79,7 +79,19 @@ impl Shared {
         if timeout(APPLY_TIMEOUT, applied).await.is_err() {
             return Err(format!("it has not applied index {}", base.index));
         }
-        self.snapshot().await.map(drop).map_err(|error| error.to_string())
+        self.snapshot_for_peer().await.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Like [`Shared::snapshot`], when a peer cannot go on without it.
+    pub(crate) async fn snapshot_for_peer(&self) -> Result<LogId, SnapshotError> {
+        let _waiting = self.waiting_peers.clone();
+        self.snapshot().await
+    }
+
+    /// Waits until the guard lets the state that was frozen at `at` become a snapshot.
+    pub(crate) async fn approve_snapshot(&self, at: Index) -> Result<(), String> {
+        let Some(guard) = self.guard.get() else { return Ok(()) };
+        guard.approve(at, Arc::strong_count(&self.waiting_peers) > 1).await
     }
 
     /// Returns a view of `store` that quarantines damaged snapshots and notifies the driver.
@@ -106,7 +118,12 @@ impl Shared {
 
 impl Recipient for Shared {
     fn applied(&self) -> Index {
-        Index(self.applied.load(Relaxed))
+        // A state that is being replaced makes no snapshot unnecessary.
+        if self.is_replacing_state.load(Relaxed) { Index(0) } else { Index(self.applied.load(Relaxed)) }
+    }
+
+    fn may_send(&self, at: Index) -> bool {
+        self.guard.get().is_none_or(|guard| guard.may_send(at))
     }
 
     fn prepare(self: Arc<Self>, peer: NodeId, term: Term, base: LogId) -> BoxFuture<Result<(), String>> {

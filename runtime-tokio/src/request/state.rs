@@ -24,6 +24,7 @@ use crate::{
     exec::{serial::Runner, sync::atomic::AtomicUsize},
     feed::{Feed, Recent},
     host,
+    snapshot::SnapshotGuard,
     telemetry::metrics::Meter,
     types::{
         error::{StopReason, Stopped},
@@ -58,6 +59,12 @@ pub(crate) struct Shared {
     pub(crate) detector: OnceLock<Arc<DivergenceDetector>>,
     /// Set before the group receives traffic, if at all.
     pub(crate) stamp: OnceLock<Stamp>,
+    /// Set before the group receives traffic, if at all.
+    pub(crate) guard: Arc<OnceLock<Arc<dyn SnapshotGuard>>>,
+    /// Has a clone for each snapshot that a peer waits for.
+    pub(super) waiting_peers: Arc<()>,
+    /// The node is fetching a snapshot to replace its state with.
+    pub(super) is_replacing_state: AtomicBool,
     /// See [`Builder::leader_preference`](crate::Builder::leader_preference). Set at startup, unless it is 0.
     pub(super) preference: OnceLock<u8>,
     /// What `detector` has found.
@@ -110,6 +117,9 @@ impl Shared {
             admission: Admission::new(request_timeout),
             detector: OnceLock::new(),
             stamp: OnceLock::new(),
+            guard: Arc::default(),
+            waiting_peers: Arc::default(),
+            is_replacing_state: AtomicBool::new(false),
             preference: OnceLock::new(),
             findings: Findings::default(),
             // The apply worker sets the start index once it has restored the state.

@@ -1,8 +1,11 @@
 //! The notifications that snapshot tasks send to the driver.
 
-use quorate_core::{Frozen, Index, LogId, SendId, Snapshot};
+use std::ops::RangeInclusive;
+
+use quorate_core::{Few, Frozen, Index, LogId, Run, SendId, Snapshot};
 use tokio::sync::oneshot;
 
+use super::AnyReader;
 use crate::types::error::SnapshotError;
 
 /// The outcome of background work on a snapshot.
@@ -23,7 +26,20 @@ pub(crate) enum SnapshotEvent {
     Checkpointed(Option<Index>),
     /// The state must be frozen at the next checkpoint.
     Freeze(FreezeResponder),
+    /// The apply worker must take this step of replacing its state.
+    Rewind(Rewind, RewindResponder),
 }
+
+/// A step of replacing a running node's state with an earlier snapshot, and applying the log again from there.
+pub(crate) enum Rewind {
+    /// Restore this snapshot, which the store has published.
+    Restore(Box<dyn AnyReader>),
+    /// Apply the entries that the last step has asked for, or the first of them.
+    Replay(Few<Run>),
+}
+
+/// Gets the entries that the state machine needs next, or `None` once it is back where it was.
+pub(crate) type RewindResponder = oneshot::Sender<Option<RangeInclusive<Index>>>;
 
 /// A frozen state and its position, or `None` if the state machine takes no snapshots.
 pub(crate) type FrozenAt = Option<(Snapshot, Box<dyn Frozen>)>;

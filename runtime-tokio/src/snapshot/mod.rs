@@ -6,6 +6,7 @@
 //! | `transfer` | sends and receives snapshots over streams |
 //! | `scheduler`, `throttle`, `progress` | concurrency limits, rate limits and progress, shared by a host's groups |
 //! | `scrub`, `monitor` | find damaged snapshots, by background reads and from failed reads |
+//! | `guard` | lets the layer above veto a snapshot |
 //! | `erased`, `source` | adapters over the store's snapshot traits |
 //!
 //! `driver::snapshot_manager` decides when these run, and `driver::repair` replaces damaged snapshots.
@@ -13,6 +14,7 @@
 pub(crate) mod erased;
 pub(crate) mod error;
 mod event;
+mod guard;
 pub(crate) mod monitor;
 mod pacer;
 mod progress;
@@ -26,7 +28,8 @@ mod throttle;
 pub(crate) mod transfer;
 
 pub(crate) use erased::{AnyReader, AnySnapshots, AnySource};
-pub(crate) use event::{FreezeResponder, FrozenAt, SnapshotEvent, Taken};
+pub(crate) use event::{FreezeResponder, FrozenAt, Rewind, RewindResponder, SnapshotEvent, Taken};
+pub use guard::SnapshotGuard;
 pub use progress::{SnapshotActivity, SnapshotCounts, SnapshotProgress};
 pub(crate) use scheduler::SnapshotScheduler;
 pub use source::SnapshotSource;

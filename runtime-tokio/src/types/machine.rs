@@ -6,7 +6,9 @@
 use std::{any::Any, fmt};
 
 use bytes::Bytes;
-use quorate_core::{Entry, Frozen, LogId, Membership, PendingCheckpoint, Source, StateError, StateMachine};
+use quorate_core::{
+    Entry, Frozen, LogId, Membership, PendingCheckpoint, Run, Source, StateError, StateMachine,
+};
 
 use super::reply::{AnyReply, DecodeReply, cast};
 
@@ -66,6 +68,10 @@ macro_rules! forward_to {
 
         fn is_brief(&self, command: &Entry) -> bool {
             self.$field.is_brief(command)
+        }
+
+        fn look_ahead(&mut self, entries: &[Run]) {
+            self.$field.look_ahead(entries);
         }
 
         fn membership(&mut self, id: LogId, membership: &Membership) {

@@ -11,6 +11,7 @@ mod failure;
 mod feed;
 mod freeze;
 mod groups;
+mod guard;
 mod health;
 mod inline;
 mod metrics;

@@ -25,8 +25,8 @@ use crate::{
         AnyReader, Recipient, ServeContext,
         error::TransferError,
         transfer::{
-            frame::{self, ANY_TERM, Frame, Reason},
-            send::{answer, close, with_stall_timeout},
+            frame::{ANY_TERM, Frame, Reason},
+            outgoing::request_snapshot,
             serve::serve,
         },
     },
@@ -40,8 +40,6 @@ use crate::{
 
 /// The pause between rounds of asking every peer.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Keeps an unreachable peer from delaying the others.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Incoming streams that may wait to be served. Further ones are dropped.
 const BACKLOG: usize = 16;
 
@@ -158,18 +156,7 @@ impl Fetcher {
         peer: NodeId,
         request: &Frame,
     ) -> Result<Snapshot, TransferError> {
-        let stall = context.scheduler.limits.stall_timeout;
-        let mut stream =
-            with_stall_timeout(OPEN_TIMEOUT, async { Ok(context.connector.open(peer).await?) }).await?;
-        with_stall_timeout(stall, frame::open(&mut stream, request)).await?;
-        let answer = answer(&mut stream, stall).await;
-        close(&mut stream).await;
-        match answer? {
-            Frame::Done(header) if header.info.snapshot.last.index >= self.base.index => {
-                Ok(header.info.snapshot)
-            }
-            other => Err(other.unexpected().into()),
-        }
+        request_snapshot(&*context.connector, &context.scheduler, peer, request, self.base.index).await
     }
 }
 

@@ -204,6 +204,7 @@ impl World {
         helpers: &[u64],
     ) -> OutgoingSnapshot {
         OutgoingSnapshot {
+            may_send_own: true,
             scheduler: self.schedulers[&NodeId(1)].clone(),
             meter: Arc::new(Meter::off()),
             id: NodeId(1),

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{GroupId, Index, LogId, Message, NodeId, SnapshotInfo};
+use quorate_core::{GroupId, Index, LogId, Message, NodeId, Snapshot, SnapshotInfo};
 use tokio::{
     io::{AsyncWriteExt, split},
     sync::OwnedSemaphorePermit,
@@ -52,6 +52,8 @@ pub(crate) struct OutgoingSnapshot {
     pub(crate) least: Index,
     /// Up-to-date nodes that could send their own snapshot, best first.
     pub(crate) helpers: Vec<NodeId>,
+    /// Whether this node's own snapshot may be sent. Otherwise only a helper's is.
+    pub(crate) may_send_own: bool,
 }
 
 /// The maximum number of consecutive attempts without progress.
@@ -61,6 +63,8 @@ const PAUSE: Duration = Duration::from_millis(250);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 /// The maximum number of helpers to ask.
 const HELPERS: usize = 2;
+/// Keeps an unreachable peer from delaying a request to the others.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl OutgoingSnapshot {
     /// Runs until the peer has the snapshot and its core was notified, or the transfer fails. Returns the
@@ -85,6 +89,13 @@ impl OutgoingSnapshot {
     }
 
     async fn bring(&self) -> Result<SnapshotHeader, TransferError> {
+        if !self.may_send_own {
+            let why = || {
+                TransferError::Abandoned("this node's state is disputed, and no other has a snapshot".into())
+            };
+            return self.ask_others().await.ok_or_else(why);
+        }
+
         let source = self.scheduler.limits.source;
         let permit = match source {
             SnapshotSourcing::WhenBusy => self.scheduler.sending.clone().try_acquire_owned().ok(),
@@ -235,4 +246,24 @@ pub(crate) async fn open_snapshot(
     });
     let reader = opened.await?.ok_or(TransferError::Gone(info.snapshot.last))?;
     Ok(Arc::new(Mutex::new(reader)))
+}
+
+/// Asks `peer` to stage a snapshot at or after `least` on this node, and returns it once it is published here.
+pub(crate) async fn request_snapshot(
+    connector: &dyn Connector,
+    scheduler: &SnapshotScheduler,
+    peer: NodeId,
+    request: &Frame,
+    least: Index,
+) -> Result<Snapshot, TransferError> {
+    let stall = scheduler.limits.stall_timeout;
+    let mut stream = with_stall_timeout(OPEN_TIMEOUT, async { Ok(connector.open(peer).await?) }).await?;
+    with_stall_timeout(stall, frame::open(&mut stream, request)).await?;
+
+    let answer = answer(&mut stream, stall).await;
+    send::close(&mut stream).await;
+    match answer? {
+        Frame::Done(header) if header.info.snapshot.last.index >= least => Ok(header.info.snapshot),
+        other => Err(other.unexpected().into()),
+    }
 }

@@ -34,6 +34,11 @@ pub(crate) trait Recipient: Send + Sync + 'static {
     /// Returns the applied index. A snapshot at or before it need not be transferred.
     fn applied(&self) -> Index;
 
+    /// Returns whether the stored snapshot at `at` may be sent to a peer.
+    fn may_send(&self, _at: Index) -> bool {
+        true
+    }
+
     /// Passes a message from `from` to the core. Its snapshot must be durably staged or already applied.
     fn deliver(&self, from: NodeId, message: Message);
 

@@ -109,7 +109,8 @@ impl ServeContext {
         // vouch for them.
         let info = listed.into_iter().rev().find(|info| {
             let last = info.snapshot.last;
-            (least..=applied).contains(&last.index) && last.term <= term && !info.is_marker()
+            let fits = (least..=applied).contains(&last.index) && last.term <= term;
+            fits && !info.is_marker() && self.recipient.may_send(last.index)
         });
         let Some(info) = info else {
             let why = format!("the node has no snapshot at or after index {least}");

@@ -1,0 +1,116 @@
+//! Replaces the state of a running node with a peer's (decision 51).
+//!
+//! The log is sound, so the core goes on as before. Only the state machine goes back to the peer's snapshot, and applies
+//! the entries after it again.
+
+use std::sync::{Arc, atomic::Ordering::Relaxed};
+
+use quorate_core::{Index, NodeId, Snapshot};
+use tokio::sync::oneshot;
+
+use super::{Shared, feed_log::NodeLog};
+use crate::{
+    snapshot::{
+        AnyReader, Rewind, SnapshotEvent,
+        transfer::{
+            frame::{ANY_TERM, Frame},
+            outgoing::request_snapshot,
+            receive::blocking,
+        },
+    },
+    types::error::StopReason,
+};
+
+/// How much of the log is loaded at a time.
+const LOAD_BYTES: usize = 1 << 20;
+
+impl Shared {
+    /// Implements [`Node::replace_state`](crate::Node::replace_state).
+    pub(crate) async fn replace_state(
+        self: Arc<Self>,
+        sources: Vec<NodeId>,
+        least: Index,
+    ) -> Result<(), String> {
+        if self.is_replacing_state.swap(true, Relaxed) {
+            return Err("the state is already being replaced".into());
+        }
+
+        // A task of its own, because the state machine does nothing else between two steps.
+        let task = self.host.runtime.clone().spawn(async move {
+            let replace = async {
+                let snapshot = self.fetch(&sources, least).await?;
+                self.rewind(self.open_when_applied(&snapshot).await?).await
+            };
+            let replaced = tokio::select! {
+                biased;
+                stopped = self.until_stopped() => Err(stopped.to_string()),
+                replaced = replace => replaced,
+            };
+            self.is_replacing_state.store(false, Relaxed);
+            replaced
+        });
+        task.await.map_err(|error| error.to_string())?
+    }
+
+    /// Has one of `sources` send a snapshot at or after `least`, and take one if it has none.
+    async fn fetch(&self, sources: &[NodeId], least: Index) -> Result<Snapshot, String> {
+        let connector = self.connector().ok_or("the node has no peers")?;
+        let status = self.driver_status().await.map_err(|stopped| stopped.to_string())?.raft;
+        let applied = self.read_internal(1, |_, at| at.last).await.map_err(|error| error.to_string())?;
+
+        // The store takes only a snapshot that is newer than its own.
+        let least = least.max(status.snapshot.index.next());
+        let stored = Frame::Relay { target: self.id(), least, term: ANY_TERM };
+        let fresh = Frame::Prepare { base: applied, term: status.term };
+
+        let mut errors = Vec::new();
+        for request in [stored, fresh] {
+            errors.clear();
+            for peer in sources {
+                match request_snapshot(&*connector, &self.host.scheduler, *peer, &request, least).await {
+                    Ok(snapshot) => return Ok(snapshot),
+                    Err(error) => errors.push(format!("node {peer}: {error}")),
+                }
+            }
+        }
+        Err(errors.join("; "))
+    }
+
+    /// Verifies and opens a fetched snapshot, once this node has applied its last entry.
+    async fn open_when_applied(&self, snapshot: &Snapshot) -> Result<Box<dyn AnyReader>, String> {
+        let last = snapshot.last;
+        let mut progress = self.progress.subscribe();
+        let _has_stopped = progress.wait_for(|progress| progress.applied >= last.index).await.is_err();
+
+        // A restore that fails would stop the node.
+        let store = self.host.queues().ok_or("the node has stopped")?.snapshots;
+        let group = self.group;
+        let open = move || {
+            store.quarantine_damaged(group, Some(last))?;
+            store.open(group, last)
+        };
+        let opened = blocking(&self.host.runner, open).await.map_err(|error| error.to_string())?;
+        opened.ok_or_else(|| format!("the fetched snapshot at {last} is damaged, or has been replaced"))
+    }
+
+    /// Restores the snapshot, and gives the state machine the entries that it asks for.
+    async fn rewind(self: &Arc<Self>, reader: Box<dyn AnyReader>) -> Result<(), String> {
+        let at = reader.info().snapshot.last;
+        let log = NodeLog::new(Arc::downgrade(self));
+
+        let mut step = Rewind::Restore(reader);
+        loop {
+            let (answer, answered) = oneshot::channel();
+            self.inbox.snapshot_event(SnapshotEvent::Rewind(step, answer));
+            let Some(wanted) = answered.await.map_err(|_| self.why().to_string())? else { return Ok(()) };
+
+            // The log is only gone if the leader has meanwhile sent a snapshot, from which the next start continues.
+            let Some(entries) = log.entries(wanted, LOAD_BYTES).await else {
+                let message = "the log after it was replaced meanwhile; start the node again";
+                self.inbox.stop(StopReason::Restore { at, message: message.into() });
+                return Err(message.into());
+            };
+            step = Rewind::Replay(entries);
+        }
+    }
+}
