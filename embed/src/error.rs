@@ -3,7 +3,10 @@
 use quorate_core::{Index, NodeId};
 use quorate_runtime_tokio::{self as runtime, ProposeError, ReadError, sessions::SessionError};
 
-use crate::{format::CodecError, members::MembershipError};
+use crate::{
+    format::{CodecError, printable},
+    members::MembershipError,
+};
 
 /// A result with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -66,6 +69,12 @@ const JOIN_OTHER: &str = "It has accepted no write. Start it again, and it joins
 const CHOOSE_CLUSTER: &str = "No data was changed. To keep the peer's cluster, start this node with an empty \
     directory. To keep this node's, start the other cluster's nodes with empty directories. To keep both, remove the \
     nodes of each from the other's peer lists and members";
+
+pub(crate) const ROLL_BACK: &str = "To roll back a release whose state a majority has confirmed, go on from that \
+    state: start one node after another with `adopt_confirmed_state(true)`";
+
+const LOST_FIELD: &str = "A renamed field needs `#[serde(rename)]`. To accept the loss of a field instead, start the \
+    nodes once with `stop_on_divergence(false)`";
 
 const REMOVE_CAUSE: &str = "Remove the cause, and start the node again. If the disk can no longer read that directory, \
     move it away first, and the node gets the state from a peer";
@@ -149,21 +158,20 @@ pub enum Stopped {
     #[error(
         "this release computes another state from {} than the one that was recorded, because `apply`, `migrate`, \
          `state_hash` or the state's type has changed or is not deterministic. The data is intact. Either run the \
-         previous release, or raise `VERSION` and let `migrate` turn the change on. If a faulty release \
-         recorded that state, start this node with an empty directory, or once with `stop_on_divergence(false)` if it \
-         has no healthy peers",
-        .index.map_or("the snapshot".to_owned(), |index| format!("the log up to index {index}"))
+         previous release, or raise `VERSION` and let `migrate` turn the change on. {}",
+        .index.map_or("the snapshot".to_owned(), |index| format!("the log up to index {index}")),
+        if .index.is_some() { ROLL_BACK } else { LOST_FIELD }
     )]
     #[non_exhaustive]
     StateChanged {
         /// The entry after which the states differ, or `None` if a snapshot was read differently.
         index: Option<Index>,
     },
-    /// A majority of the members agree on a state, and this node has another.
+    /// A majority of the members agree on a state, and this node has another that it could not repair.
     #[error(
         "node {node} has another state than a majority of the members at index {index}, so it has stopped and kept \
          its data. If it runs another release than they do, run theirs. Otherwise check that `apply` is \
-         deterministic, and start the node with an empty directory"
+         deterministic, and that the machine's memory is sound, and start it again. {ROLL_BACK}"
     )]
     #[non_exhaustive]
     Diverged {
@@ -171,6 +179,26 @@ pub enum Stopped {
         node: NodeId,
         /// The entry after which the states were compared.
         index: Index,
+    },
+    /// This release would fail on the cluster's data. The node has changed nothing.
+    #[error(
+        "this release cannot run on the cluster's data: {why}. The data is intact; correct the release, or run the previous one"
+    )]
+    #[non_exhaustive]
+    Incompatible {
+        /// What would fail.
+        why: String,
+    },
+    /// The directory, the backup or the cluster belongs to another application. The node has changed nothing.
+    #[error(
+        "the data belongs to another application, whose commands and fields are {}. Check this node's directory, \
+         backup and peers",
+        printable(.names.join(", "))
+    )]
+    #[non_exhaustive]
+    OtherApplication {
+        /// The variants of that application's command, and the fields of its state.
+        names: Vec<String>,
     },
     /// The database that holds a state [on disk](crate::engine) has failed.
     #[error(

@@ -138,6 +138,8 @@ pub mod cluster;
 mod env;
 
 #[cfg(feature = "node")]
+mod confirm;
+#[cfg(feature = "node")]
 mod error;
 
 pub mod members;

@@ -18,7 +18,7 @@ use crate::{
         envelope::{Envelope, Stamp},
     },
     replica::Replica,
-    state::{Adapter, DiskMachine, Machine, Replicate, Service, events::Publisher, sinks::Sinks},
+    state::{Adapter, DiskMachine, Machine, Replicate, Service, Switch, events::Publisher, sinks::Sinks},
     tables::{Rows, TableService, Tables},
 };
 
@@ -68,7 +68,11 @@ pub fn migrate<S: Service>(machine: &mut Machine<S>, entry: &Entry, version: u32
 }
 
 fn switch_version<S: Replicate>(machine: &mut S::Machine, entry: &Entry, versions: RangeInclusive<u32>) {
-    S::PrivateAdapter::switch_version(machine, entry.id, Envelope::open(&entry.payload).0, versions);
+    let envelope = Envelope::open(&entry.payload).0;
+    S::PrivateAdapter::switch_version(
+        machine,
+        Switch { entry: entry.id, envelope, versions, applied_at: entry.id.index },
+    );
 }
 
 /// Checks that `state` would survive a snapshot.

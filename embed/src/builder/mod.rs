@@ -45,6 +45,8 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
         propose_timeout: Duration::from_secs(30),
         max_command_bytes: None,
         stop_on_divergence: true,
+        adopt_confirmed_state: false,
+        switch_manually: false,
         verify_snapshots: true,
         config: NodeConfig { state_hash_every: Some(COMPARE_EVERY), ..NodeConfig::default() },
         event_buffer: 8192,
@@ -74,6 +76,8 @@ pub struct Builder {
     propose_timeout: Duration,
     max_command_bytes: Option<usize>,
     stop_on_divergence: bool,
+    adopt_confirmed_state: bool,
+    switch_manually: bool,
     verify_snapshots: bool,
     config: NodeConfig,
     event_buffer: usize,
@@ -177,9 +181,11 @@ impl Builder {
         self
     }
 
-    /// Sets whether the node stops if its state differs from a majority's ([`Stopped::Diverged`]), or from what it
-    /// recorded before a restart ([`Stopped::StateChanged`]). With `false`, it logs an error and **serves the
-    /// different state**. Default `true`.
+    /// Sets whether the node gives up a state that is not the [confirmed](crate::App#determinism) one: by repairing it, or
+    /// by stopping with [`Stopped::Diverged`] or [`Stopped::StateChanged`]. Default `true`.
+    ///
+    /// With `false`, it logs an error and **serves, stores and passes on the different state**. If it starts while no
+    /// state can get a majority, it calls [`Node::keep_state`] for itself.
     ///
     /// [`Stopped::Diverged`]: crate::Stopped::Diverged
     /// [`Stopped::StateChanged`]: crate::Stopped::StateChanged
@@ -188,9 +194,28 @@ impl Builder {
         self
     }
 
+    /// Sets whether the node fetches the confirmed state from a peer whenever its release does not reproduce it, instead
+    /// of stopping. Set it to [roll back](crate::App#rolling-back) a release that has changed the state without a new
+    /// version. The node then also writes a snapshot when it shuts down. Default `false`.
+    ///
+    /// Turn it off again afterwards, because it also lets the next such release start.
+    pub const fn adopt_confirmed_state(mut self, adopt: bool) -> Self {
+        self.adopt_confirmed_state = adopt;
+        self
+    }
+
+    /// Sets whether the switch to a new [version](crate::App#upgrades) waits for [`Node::switch_version`], so that a
+    /// release can run on all nodes and still be rolled back. One member that sets it holds back the whole cluster. The
+    /// new formats of this release of the crate wait too, if every node sets it. A new cluster switches at once. Default `false`.
+    pub const fn switch_manually(mut self, manually: bool) -> Self {
+        self.switch_manually = manually;
+        self
+    }
+
     /// Sets whether each snapshot of a [`Service`] is decoded and compared with the state before it replaces the log.
     /// That briefly takes memory for the encoded state and for another copy. With `false`, snapshots hold no hash, and
-    /// a wrong serde attribute **can lose data**. Default `true`.
+    /// a wrong serde attribute **can lose data**. The next start then fails, unless you accept the loss with
+    /// [`stop_on_divergence(false)`](Builder::stop_on_divergence). Default `true`.
     pub const fn verify_snapshots(mut self, verify: bool) -> Self {
         self.verify_snapshots = verify;
         self
@@ -223,7 +248,7 @@ impl Builder {
     }
 
     /// Starts from the [backup](Node::backup) in `file`, as a new cluster with a new id. First stop the old cluster's
-    /// nodes and empty their directories. Set this on one node, and the others join it; or on all, with the same file.
+    /// nodes and move their directories away; one of them may hold the backup. Set this on one node, and the others join it; or on all, with the same file.
     ///
     /// | The node has | It does |
     /// | --- | --- |

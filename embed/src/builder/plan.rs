@@ -12,8 +12,8 @@ use crate::{
     error::{Error, Result},
     format::envelope,
     members::control::RegistryType,
-    node::{CheckPolicy, Limits, Options, entry_overhead},
-    replica::{PROTOCOL, Release},
+    node::{CheckPolicy, Guard, Limits, Options, entry_overhead},
+    replica::{Checks, PROTOCOL, Release},
     state::{Kind, Monitor},
 };
 
@@ -28,6 +28,10 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// How much faster than its rate a state on disk may be sent, while proposals stay fast.
 const SNAPSHOT_SPEEDUP: u32 = 16;
+
+/// Commands are refused once the unconfirmed ones are this many times what triggers a snapshot, and at least this large.
+const UNCONFIRMED_SNAPSHOTS: u64 = 4;
+const MIN_UNCONFIRMED: u64 = 16 << 20;
 
 /// The checked settings of a [`Node`](crate::Node). They serve for each attempt to start it.
 pub(super) struct Plan {
@@ -76,9 +80,19 @@ impl Plan {
                 tick: config.election_timeout,
                 compares: config.state_hash_every.is_some(),
                 stops: builder.stop_on_divergence,
+                adopts: builder.adopt_confirmed_state,
+                switches_manually: builder.switch_manually,
             };
             let backups = builder.backups.clone();
-            let options = Options { kind, policy, limits, initial_hash, backups, health: builder.health() };
+            let options = Options {
+                kind,
+                release: app,
+                policy,
+                limits,
+                initial_hash,
+                backups,
+                health: builder.health(),
+            };
             let version = Release { protocol: PROTOCOL, app }.pack();
             Ok(Self { builder, options, version, snapshot_speedup })
         })
@@ -89,13 +103,24 @@ impl Plan {
         if self.options.kind.uses_context() { self.builder.event_buffer } else { 1 }
     }
 
+    pub(super) fn checks(&self) -> Checks {
+        let CheckPolicy { compares, stops, adopts, .. } = self.options.policy;
+        let limit =
+            self.builder.config.snapshots.bytes.saturating_mul(UNCONFIRMED_SNAPSHOTS).max(MIN_UNCONFIRMED);
+
+        // Any other node compacts its log without a confirmation.
+        let max_unconfirmed = if compares && stops { limit } else { u64::MAX };
+        Checks { compares, enforces: stops, adopts, max_unconfirmed }
+    }
+
     pub(super) fn begin(&self, registry: RegistryType) -> BoxedFuture<'static, Result<Start>> {
         self.builder.clone().begin(self.version, registry, self.options.kind.is_on_disk())
     }
 
     /// Adjusts Raft's settings for the replica that reports to `monitor`.
-    pub(super) fn tune(&self, raft: RaftBuilder, monitor: &Arc<Monitor>) -> RaftBuilder {
+    pub(super) fn tune(&self, raft: RaftBuilder, monitor: &Arc<Monitor>, guard: Arc<Guard>) -> RaftBuilder {
         let raft = raft.leader_preference(self.builder.priority).max_snapshot_speedup(self.snapshot_speedup);
+        let raft = raft.guard_snapshots(guard);
 
         // The commands of a hand-written state machine may look like envelopes.
         if !self.options.kind.is_typed() {

@@ -17,7 +17,7 @@ use crate::{
     env::{MachineContext, StateDir},
     error::{Error, Result},
     members::{Registry, control::RegistryType},
-    node::{AnyNode, Node},
+    node::{AnyNode, Guard, Node},
     replica::{MAX_APP_VERSION, Replica},
     state::{
         Adapter as _, DiskMachine, Engine, Machine, Monitor, OnDisk, Plain, Replicate, Service,
@@ -195,16 +195,16 @@ async fn attempt<S: Replicate, F: Future<Output = Result<S::Machine>>>(
         let machine = new(context, sinks.clone());
         async move {
             let replica = Replica::new::<S>(machine.await?, monitor.clone())?;
-            Ok(AnyMachine::new(replica.expecting(recorded_hash, plan.options.policy.stops)))
+            Ok(AnyMachine::new(replica.with_checks(plan.checks(), recorded_hash)))
         }
     };
 
     let start = plan.begin(RegistryType::of::<Replica<S::Machine>>()).await?;
-    let member = start.run(new_replica, |raft| plan.tune(raft, monitor)).await;
+    let guard = Guard::new(monitor.clone(), plan.options.policy);
+    let member = start.run(new_replica, |raft| plan.tune(raft, monitor, guard.clone())).await;
     let member = member.map_err(|error| root_cause(error, monitor))?;
 
-    let node =
-        AnyNode::start(member, Replica::<S::Machine>::downcast, monitor.clone(), &plan.options).await?;
+    let node = AnyNode::start(member, Replica::<S::Machine>::downcast, guard, &plan.options).await?;
     Ok(Node::new(node, sinks.events.downgrade()))
 }
 

@@ -58,6 +58,8 @@ pub(super) enum Phase {
 pub(super) struct Presence {
     pub(super) settings: Settings,
     pub(super) environment: Environment,
+    /// Whether the directory had a node file before this start.
+    pub(super) has_run_before: bool,
     inner: Mutex<Inner>,
     /// Held from reading the state until its replacement is durable.
     writing: tokio::sync::Mutex<()>,
@@ -133,8 +135,13 @@ impl Presence {
             callers: BTreeMap::new(),
             reading: None,
         });
-        let presence =
-            Arc::new(Self { settings, environment, inner, writing: tokio::sync::Mutex::default() });
+        let presence = Arc::new(Self {
+            settings,
+            environment,
+            has_run_before: file.is_some(),
+            inner,
+            writing: tokio::sync::Mutex::default(),
+        });
         if let Some(network) = &presence.environment.network {
             let presence = Arc::downgrade(&presence);
             network.serve(Arc::new(move |request| {

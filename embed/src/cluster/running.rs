@@ -1,6 +1,12 @@
 //! [`AnyMember`]: a running Raft node, with the tasks that keep it part of its cluster.
 
-use std::{any::Any, fmt, io, path::Path, sync::Arc, time::Duration};
+use std::{
+    any::Any,
+    fmt, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use quorate_core::{Membership, NodeId};
 use quorate_runtime_tokio::{self as runtime, AnyMachine, StateMismatch, StopReason};
@@ -139,6 +145,15 @@ impl AnyMember {
         NodeFile(self.presence.clone())
     }
 
+    pub(crate) fn has_run_before(&self) -> bool {
+        self.presence.has_run_before
+    }
+
+    /// Returns the node's directory, unless it is simulated.
+    pub(crate) fn dir(&self) -> Option<PathBuf> {
+        self.presence.environment.disk.path()
+    }
+
     pub(crate) fn survey(&self) -> Survey {
         Survey(self.presence.clone())
     }
@@ -182,7 +197,8 @@ impl AnyMember {
 fn is_ready(view: &View, cluster: u64, own: &Record) -> bool {
     let is_published =
         |listed: &Record| listed.version > 0 && (own.name.is_empty() || !listed.name.is_empty());
-    let has_joined = view.is_committed && has_joined(&view.raft, NodeId(own.id));
+    let has_joined =
+        view.is_committed && has_joined(&view.raft, NodeId(own.id)) && !view.list.joining.contains(&own.id);
     view.current && has_joined && view.member(cluster, own.id).is_some_and(is_published)
 }
 
@@ -285,12 +301,21 @@ mod tests {
                 [voters, outgoing, learners, joining].map(|ids| ids.iter().copied().map(NodeId).collect());
             let raft = MembershipParts { voters, outgoing, learners, joining, ..MembershipParts::default() };
             let list = MemberList { cluster: 7, members: vec![own.clone()], ..MemberList::default() };
-            View { current: true, list, raft: raft.try_into().unwrap(), is_committed: true }
+            View {
+                current: true,
+                list,
+                raft: raft.try_into().unwrap(),
+                is_committed: true,
+                unproven: Vec::new(),
+            }
         };
         let voter = view([&[1, 2], &[], &[], &[]]);
         let mut unnamed = voter.clone();
         unnamed.list.members[0].name.clear();
+        let mut marked = view([&[1], &[], &[2], &[]]);
+        marked.list.joining = vec![2];
         for (state, view, expected) in [
+            ("marked", marked, false),
             ("joining", view([&[1], &[], &[2], &[2]]), false),
             ("joint", view([&[1, 2], &[1], &[], &[]]), false),
             ("uncommitted", View { is_committed: false, ..voter.clone() }, false),

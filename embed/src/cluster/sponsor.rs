@@ -118,7 +118,8 @@ impl Admission {
             if id == node.id() || self.is_connected(id.0) {
                 return Err(format!("node {id} was last at {address}, and is still connected").into());
             }
-            if raft.learners().contains(&id) && !raft.joining().contains(&id) {
+            let is_joining = raft.joining().contains(&id) || list.joining.contains(&id.0);
+            if raft.learners().contains(&id) && !is_joining {
                 kind = Kind::AddLearner;
             }
             // A founder is a voter from the start, and may have voted without publishing its record.

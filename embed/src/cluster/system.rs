@@ -254,6 +254,10 @@ impl Disk for Directory {
         })
     }
 
+    fn path(&self) -> Option<PathBuf> {
+        Some(self.path.to_path_buf())
+    }
+
     fn has_unfinished_restore(&self) -> bool {
         RESTORE_FILES.iter().any(|name| self.path.join(name).exists())
     }

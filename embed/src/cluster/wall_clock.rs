@@ -92,7 +92,12 @@ impl WallClock {
 
     /// Returns how far this node's own clock is from the confirmed time.
     pub(crate) fn own_error(&self) -> Option<Duration> {
-        Some(self.now(None)?.abs_diff(self.survey.0.environment.clock.wall()))
+        Some(self.now(None)?.abs_diff(self.own()))
+    }
+
+    /// Returns what this node's clock says, which may be wrong.
+    pub(crate) fn own(&self) -> Duration {
+        self.survey.0.environment.clock.wall()
     }
 
     /// Explains why [`WallClock::now`] has no result.

@@ -20,10 +20,24 @@ use crate::{
     format::markers::SNAPSHOT_MAGIC,
 };
 
+/// Which state a backup may have.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Source {
+    /// Only one that the cluster has confirmed.
+    Confirmed,
+    /// Whatever this node has.
+    Own,
+}
+
 /// Saves the state of the cluster with the id `cluster` as `file`, which must not exist.
-pub(crate) async fn save(raft: &runtime::Node<AnyMachine>, cluster: u64, file: PathBuf) -> Result<()> {
+pub(crate) async fn save(
+    raft: &runtime::Node<AnyMachine>,
+    cluster: u64,
+    source: Source,
+    file: PathBuf,
+) -> Result<()> {
     let file = blocking(move || refuse_existing(&file).map(|()| file)).await?;
-    let (header, state) = freeze(raft, cluster).await?;
+    let (header, state) = freeze(raft, cluster, source).await?;
     blocking(move || write_verified(&file, &header, &*state)?.publish_new(&file)).await
 }
 
@@ -31,11 +45,17 @@ pub(crate) async fn save(raft: &runtime::Node<AnyMachine>, cluster: u64, file: P
 pub(crate) async fn freeze(
     raft: &runtime::Node<AnyMachine>,
     cluster: u64,
+    source: Source,
 ) -> Result<(ArchiveHeader, Box<dyn Frozen>)> {
     let (snapshot, state) = raft.freeze().await.map_err(|error| match error {
         FreezeError::Read(error) => error.into(),
         FreezeError::Unsupported => Error::Refused(error.to_string()),
     })?;
+    if source == Source::Confirmed {
+        let approved = raft.approve_backup(snapshot.last.index).await;
+        approved.map_err(|why| Error::Unavailable(format!("no backup was written: {why}")))?;
+    }
+
     let identity = Identity { cluster: cluster.into(), node: raft.id() };
     Ok((ArchiveHeader { identity, group: raft.group(), snapshot }, state))
 }

@@ -1,6 +1,13 @@
 //! The network, disk and clock of a node, as traits that the simulator implements. Not a stable interface.
 
-use std::{any::Any, fmt::Debug, io, path::Path, sync::Arc, time::Duration};
+use std::{
+    any::Any,
+    fmt::Debug,
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use quorate_core::{Membership, NodeId};
@@ -47,6 +54,10 @@ pub trait Network: Debug + Send + Sync + 'static {
 pub trait Disk: Debug + Send + Sync + 'static {
     /// Returns the directory's name, for messages.
     fn describe(&self) -> String;
+    /// Returns the directory, if it is a real one in which the node can leave backups.
+    fn path(&self) -> Option<PathBuf> {
+        None
+    }
     /// Reads the node file, if there is one.
     fn read(&self) -> BoxFuture<io::Result<Option<Vec<u8>>>>;
     /// Replaces the node file atomically and durably. Concurrent calls take effect in order.

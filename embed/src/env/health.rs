@@ -67,8 +67,8 @@ pub struct Status {
     /// Above a minute it is also a `problem`; see [`Node::reset_clock`](crate::Node::reset_clock). `None` while the
     /// time is not confirmed, and for an application without a context.
     pub clock_skew: Option<Duration>,
-    /// Why the node is starting or has stopped, or else what is wrong with its clock and its
-    /// [scheduled backups](crate::Builder::backups). The wording may change.
+    /// Why the node is starting or has stopped, or else what is wrong with its [state](crate::App#determinism), its
+    /// [migration](crate::App#upgrades), its clock and its [scheduled backups](crate::Builder::backups). The wording may change.
     pub problem: Option<String>,
     /// Whether a scheduled backup is late by more than its interval, and by at least 5 s.
     pub is_backup_overdue: bool,

@@ -4,13 +4,70 @@
 //! Nodes of different releases compare these hashes, so the algorithm is a format and must not change. It
 //! detects accidents and does not resist an attacker.
 
+use std::cell::Cell;
+
 use serde::{Serialize, Serializer, ser};
 
 use super::walk::{Error, MAX_DEPTH, is_ordered};
 
 /// Returns the hash of `value`, or `None` if it is too deep or its serialization fails.
 pub(crate) fn of<T: Serialize>(value: &T) -> Option<u64> {
-    value.serialize(Hasher { depth: 0 }).ok().map(|digest| digest.hash)
+    let splits = LISTS.get().is_some();
+    value.serialize(Hasher { depth: 0, splits, place: 0 }).ok().map(|digest| digest.hash)
+}
+
+/// The hash of a state, with the order of its lists apart from its contents.
+///
+/// serde presents lists and sets alike, so a release that replaces a `Vec` by another list type no longer knows that its
+/// order counts. Its contents still have the same hash.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct StateHash {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) contents: u64,
+    /// The sum of the lists' hashes, in which the order counts.
+    #[prost(fixed64, tag = "2")]
+    order: u64,
+    /// The number of lists with more than one element.
+    #[prost(uint64, tag = "3")]
+    lists: u64,
+}
+
+thread_local! {
+    /// Collects the lists during [`StateHash::of`]. An application's `state_hash` can return only one number.
+    static LISTS: Cell<Option<StateHash>> = const { Cell::new(None) };
+}
+
+impl StateHash {
+    /// Calls a `state_hash`. If that does not use the default hash, its result is the contents, and there are no lists.
+    pub(crate) fn of(state_hash: impl FnOnce() -> Option<u64>) -> Option<Self> {
+        struct Reset;
+
+        impl Drop for Reset {
+            fn drop(&mut self) {
+                LISTS.set(None);
+            }
+        }
+
+        let _also_after_a_panic = Reset;
+        LISTS.set(Some(Self::default()));
+        let contents = state_hash()?;
+        Some(Self { contents, ..LISTS.get()? })
+    }
+
+    /// Wraps a hash in which the order already counts.
+    pub(crate) const fn whole(contents: u64) -> Self {
+        Self { contents, order: 0, lists: 0 }
+    }
+
+    /// Returns whether the states are equal, as far as both releases can tell.
+    pub(crate) const fn matches(self, other: Self) -> bool {
+        self.contents == other.contents && (self.order == other.order || self.lists != other.lists)
+    }
+
+    fn add_list(hash: u64) {
+        let add = |sum: Self| Self { order: sum.order.wrapping_add(hash), lists: sum.lists + 1, ..sum };
+        LISTS.set(LISTS.get().map(add));
+    }
 }
 
 /// Seeds the hash, so that values of different kinds differ.
@@ -100,18 +157,20 @@ struct Compound {
 
 impl Compound {
     fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let value = value.serialize(self.hasher)?;
+        value.serialize(self.hasher).map(|value| self.add(value))
+    }
+
+    fn add(&mut self, value: Digest) {
         let Digest { kind, hash, empty } = &mut self.digest;
         *hash = match kind {
             Kind::Set => hash.wrapping_add(mix(0, value.hash)),
             _ => mix(*hash, value.hash),
         };
         *empty &= *kind == Kind::Tuple && value.empty;
-        Ok(())
     }
 
     fn entry<T: Serialize + ?Sized>(&mut self, key: u64, value: &T) -> Result<(), Error> {
-        let value = value.serialize(self.hasher)?;
+        let value = value.serialize(Hasher { place: mix(self.hasher.place, key), ..self.hasher })?;
         if !(self.digest.kind == Kind::Struct && value.empty) {
             self.digest.hash = self.digest.hash.wrapping_add(mix(key, value.hash));
             self.digest.empty = false;
@@ -127,11 +186,19 @@ impl Compound {
 #[derive(Clone, Copy)]
 struct Hasher {
     depth: usize,
+    /// Whether the order of lists goes into [`LISTS`] instead of the hash.
+    splits: bool,
+    /// The hash of the fields and keys that lead here, so that two lists cannot trade their orders unnoticed.
+    place: u64,
 }
 
 impl Hasher {
     fn nested(self) -> Result<Self, Error> {
-        if self.depth < MAX_DEPTH { Ok(Self { depth: self.depth + 1 }) } else { Err(Error::too_deep()) }
+        if self.depth < MAX_DEPTH {
+            Ok(Self { depth: self.depth + 1, ..self })
+        } else {
+            Err(Error::too_deep())
+        }
     }
 
     fn compound(self, kind: Kind, variant: Option<&'static str>) -> Result<Compound, Error> {
@@ -236,8 +303,22 @@ impl Serializer for Hasher {
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<Digest, Error> {
-        let mut compound = self.compound(if is_ordered::<I>() { Kind::List } else { Kind::Set }, None)?;
-        items.into_iter().try_for_each(|item| compound.element(&item))?;
+        let is_list = is_ordered::<I>();
+        let mut compound =
+            self.compound(if is_list && !self.splits { Kind::List } else { Kind::Set }, None)?;
+
+        let mut order = self.place;
+        let mut len = 0_u64;
+        for item in items {
+            let hash = item.serialize(compound.hasher)?;
+            compound.add(hash);
+            order = mix(order, hash.hash);
+            len += 1;
+        }
+
+        if is_list && self.splits && len > 1 {
+            StateHash::add_list(order);
+        }
         Ok(compound.finish())
     }
 
@@ -323,5 +404,47 @@ impl ser::SerializeMap for Compound {
 
     fn end(self) -> Result<Digest, Error> {
         Ok(self.finish())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use serde::Serialize;
+
+    use super::{StateHash, of};
+
+    fn split(value: impl Serialize) -> StateHash {
+        StateHash::of(|| of(&value)).unwrap()
+    }
+
+    #[test]
+    fn the_split_hash_is_pinned() {
+        let hash = split(BTreeMap::from([("a", vec![1, 2]), ("b", vec![3])]));
+        assert_eq!(
+            hash,
+            StateHash { contents: 0xe874_66ad_b5a8_5fe2, order: 0x61b3_e378_07ab_b6ef, lists: 1 }
+        );
+    }
+
+    #[test]
+    fn order_counts_only_if_both_know_that_it_is_a_list() {
+        assert!(split(vec![2, 1]).matches(split(BTreeSet::from([1, 2]))));
+        assert!(!split(vec![2, 1]).matches(split(vec![1, 2])));
+        assert!(!split(vec![2, 1]).matches(split(BTreeSet::from([1, 3]))));
+    }
+
+    #[test]
+    fn two_lists_cannot_trade_their_orders() {
+        let queues = |a: [u8; 2], b: [u8; 2]| split(BTreeMap::from([("a", a.to_vec()), ("b", b.to_vec())]));
+        assert!(!queues([1, 2], [2, 1]).matches(queues([2, 1], [1, 2])));
+    }
+
+    #[test]
+    fn a_panic_does_not_change_later_hashes() {
+        let before = of(&vec![1, 2]);
+        std::panic::catch_unwind(|| StateHash::of(|| panic!("no hash"))).unwrap_err();
+        assert_eq!(of(&vec![1, 2]), before);
     }
 }

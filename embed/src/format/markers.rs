@@ -9,7 +9,7 @@ pub(crate) const MEMBERS: u8 = 0xff;
 /// Starts a [batch](super::batch) of commands or replies.
 pub(crate) const BATCH: u8 = 0xfe;
 
-/// Starts a control entry, such as the switch to a new version.
+/// Starts a control entry, such as the switch to a new version, and a reply that asks for a retry.
 pub(crate) const CONTROL: u8 = 0xfd;
 
 /// Starts the text that takes the place of a reply that could not be encoded.
@@ -29,6 +29,9 @@ pub(crate) const REFUSAL: u8 = 0xf8;
 
 /// In a snapshot, precedes the export of a state on disk.
 pub(crate) const ON_DISK: u8 = 0xf7;
+
+/// In a snapshot, precedes the [hash](super::hash::StateHash) of the state in its two parts.
+pub(crate) const SPLIT_HASH: u8 = 0xf6;
 
 /// The first bytes of the snapshots and backups of a [`Node`](crate::Node).
 pub(crate) const SNAPSHOT_MAGIC: &[u8; 4] = b"QREP";

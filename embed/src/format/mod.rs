@@ -5,6 +5,8 @@
 //! | `markers` | The bytes that tell one kind of data from another |
 //! | `codec`, `tagged` | Encode a serde value, and check that it decodes as itself |
 //! | `hash`, `fingerprint`, `walk` | Hash and compare serde values |
+//! | `names`, `trace` | Find the variants and fields that a type can decode |
+//! | `values` | Tells whether decoding loses data |
 //! | `batch` | Joins several commands, or their replies |
 //! | `envelope` | Carries the time, a seed and a fence through the log |
 //! | `stream` | Adapts a snapshot's source and sink to `std::io` |
@@ -15,8 +17,11 @@ pub(crate) mod envelope;
 pub(crate) mod fingerprint;
 pub(crate) mod hash;
 pub(crate) mod markers;
+pub(crate) mod names;
 pub(crate) mod stream;
 mod tagged;
+mod trace;
+pub(crate) mod values;
 mod walk;
 
 pub use codec::{CodecError, decode, encode};

@@ -27,6 +27,7 @@ impl MemberList {
             requests: 0,
             pending: None,
             outcomes: Vec::new(),
+            joining: Vec::new(),
         }
     }
 
@@ -84,8 +85,17 @@ impl MemberList {
     /// Returns whether updates can have produced this list. Check this after decoding a snapshot.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        let Self { cluster: _, raised_version, index: _, next_id, members, requests, pending, outcomes } =
-            self;
+        let Self {
+            cluster: _,
+            raised_version,
+            index: _,
+            next_id,
+            members,
+            requests,
+            pending,
+            outcomes,
+            joining,
+        } = self;
         let valid_member = |member: &Record| {
             (1..*next_id).contains(&member.id)
                 && is_ascending(&member.peer_urls)
@@ -108,6 +118,7 @@ impl MemberList {
             && outcomes.len() <= OUTCOMES
             && outcomes.is_sorted_by(|a, b| a.number < b.number)
             && outcomes.iter().all(valid_outcome)
+            && joining.iter().all(|id| members.iter().any(|member| member.id == *id))
     }
 
     fn adopt(&mut self, raft: &RaftMembers) {
@@ -127,8 +138,10 @@ impl MemberList {
         }
         if let Some(request) = self.pending.as_ref().filter(|request| is_satisfied(request, raft)) {
             let number = request.number;
+            self.joining.extend((request.kind() == Kind::Join).then_some(request.id));
             self.complete(Outcome { number, ..Outcome::default() });
         }
+        self.joining.retain(|id| raft.learners.contains(id));
         self.raise_version();
     }
 
@@ -184,7 +197,7 @@ impl MemberList {
                 request.peer_urls.clear();
                 self.member_mut(request.id)?;
             }
-            Kind::Add | Kind::AddLearner => {
+            Kind::Add | Kind::AddLearner | Kind::Join => {
                 request.peer_urls = sorted(request.peer_urls);
                 let replaced = if request.kind() == Kind::AddLearner { request.id } else { 0 };
                 self.check_free(replaced, &request.peer_urls)?;
@@ -193,7 +206,7 @@ impl MemberList {
         if self.pending.is_some() {
             return Err(MembershipError::Busy);
         }
-        if matches!(request.kind(), Kind::Add | Kind::AddLearner) {
+        if matches!(request.kind(), Kind::Add | Kind::AddLearner | Kind::Join) {
             // The id is never reused, even if the request fails.
             request.id = self.next_id;
             self.next_id = self.next_id.saturating_add(1);
@@ -260,7 +273,7 @@ fn is_satisfied(request: &Request, raft: &RaftMembers) -> bool {
     let (voter, learner) = (raft.voters.contains(&request.id), raft.learners.contains(&request.id));
     match request.kind() {
         Kind::Unknown => false,
-        Kind::Add | Kind::AddLearner => voter || learner,
+        Kind::Add | Kind::AddLearner | Kind::Join => voter || learner,
         Kind::Promote => voter,
         Kind::Remove => !voter && !learner,
     }
@@ -301,6 +314,7 @@ mod tests {
             index: 9,
             next_id: 5,
             members: vec![member(1, &["a", "b"]), member(3, &[])],
+            joining: Vec::new(),
             requests: 4,
             pending: Some(Request { number: 4, kind: Kind::Remove.into(), id: 3, peer_urls: vec![] }),
             outcomes: [2, 3].map(|number| Outcome { number, ..Outcome::default() }).into(),

@@ -62,6 +62,12 @@ pub trait Registry: StateMachine<Command = Bytes> {
         false
     }
 
+    /// Returns whether the learner `id` has shown that its state is right, so that it may be promoted.
+    #[doc(hidden)]
+    fn may_vote(&self, _id: u64) -> bool {
+        true
+    }
+
     /// Returns the list.
     fn member_list(&self) -> &MemberList;
 

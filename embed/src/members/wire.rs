@@ -28,6 +28,9 @@ pub struct MemberList {
     /// The outcomes of the latest requests, sorted by number.
     #[prost(message, repeated, tag = "8")]
     pub(crate) outcomes: Vec<Outcome>,
+    /// The learners that were added by [`Kind::Join`], and wait for their promotion.
+    #[prost(uint64, repeated, tag = "9")]
+    pub(crate) joining: Vec<u64>,
 }
 
 /// What is known about one member.
@@ -141,6 +144,10 @@ pub enum Kind {
     Promote = 3,
     /// Removes a member.
     Remove = 4,
+    /// Like `Add`, but the learner is promoted only once the registry [allows it](super::Registry::may_vote). Release
+    /// 0.1.2 and older reject such a request.
+    #[doc(hidden)]
+    Join = 5,
 }
 
 /// How a [`Request`] ended.

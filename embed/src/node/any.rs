@@ -1,9 +1,12 @@
 //! [`AnyNode`]: a running node, without the application's types.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::PathBuf,
+    sync::{Arc, Mutex},
+};
 
 use bytes::Bytes;
-use quorate_core::Term;
+use quorate_core::{NodeId, Term};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -12,21 +15,28 @@ use tokio::{
 
 use super::{
     backup::{Progress, Schedule},
+    confirmation::DISPUTE,
     envelope_writer::EnvelopeWriter,
+    guard::Guard,
     shared::{CheckPolicy, NodeShared},
     submit::{Limits, Submitter},
 };
 use crate::{
     cluster::AnyMember,
-    env::{BoxedFuture, Health, backup_file},
+    env::{
+        BoxedFuture, Health,
+        backup_file::{self, Source},
+    },
     error::{Error, Result, Stopped},
     replica::DowncastReplica,
-    state::{Kind, Monitor},
+    state::{Flag, Kind},
 };
 
 /// The settings that a node needs once its member runs.
 pub(crate) struct Options {
     pub(crate) kind: Kind,
+    /// The version of the application's release.
+    pub(crate) release: u32,
     pub(crate) policy: CheckPolicy,
     pub(crate) limits: Limits,
     /// The hash of the state with which this node was started.
@@ -47,9 +57,10 @@ impl AnyNode {
     pub(crate) fn start(
         member: AnyMember,
         replica: DowncastReplica,
-        monitor: Arc<Monitor>,
+        guard: Arc<Guard>,
         options: &Options,
     ) -> BoxedFuture<'_, Result<Self, Stopped>> {
+        let monitor = guard.monitor.clone();
         let raft = member.raft().clone();
         let envelopes = EnvelopeWriter::new(member.survey(), monitor.clone(), options.kind.uses_context());
         let (report, backups) = watch::channel(Progress::default());
@@ -61,19 +72,33 @@ impl AnyNode {
             file: member.node_file(),
             survey: member.survey(),
             policy: options.policy,
+            kind: options.kind,
+            release: options.release,
+            cluster: member.client.cluster,
+            dir: member.dir(),
+            backup_dir: options.backups.as_ref().map(|schedule| schedule.dir.clone()),
+            guard,
+            has_run_before: member.has_run_before(),
+            has_started: Flag::default(),
+            offer: Mutex::default(),
+            switching: tokio::sync::Mutex::default(),
             stopped: member.stop_reason(),
             backups,
             is_hash_arbitrary: false.into(),
         });
+        shared.guard.attach(&shared);
         options.health.attach(Arc::<NodeShared>::downgrade(&shared));
 
         let mut node = Self { member, shared, tasks: JoinSet::new() };
         Box::pin(async move {
+            node.shared.remove_partial_backups().await;
+            node.tasks.spawn(node.shared.clone().run_early_tasks());
             if let Err(stopped) = node.until_ready(options).await {
                 node.member.shutdown().await;
                 return Err(node.shared.monitor.fault().cloned().unwrap_or(stopped));
             }
 
+            node.shared.has_started.set(true);
             node.tasks.spawn(node.shared.clone().run_tasks());
             if let Some(schedule) = options.backups.clone() {
                 node.spawn_backups(schedule, report);
@@ -118,6 +143,9 @@ impl AnyNode {
     ) -> Result<Bytes> {
         let NodeShared { submitter, monitor, .. } = &*self.shared;
         submitter.check_size(&command)?;
+        if monitor.is_full.get() {
+            return Err(too_much_unconfirmed());
+        }
 
         let result = if required_version <= monitor.version() && fence.is_none() {
             submitter.submit(command, deadline).await
@@ -163,21 +191,32 @@ impl AnyNode {
     }
 
     pub(super) fn reset_clock(&self) -> BoxedFuture<'_, Result<()>> {
+        Box::pin(self.explained(self.shared.reset_clock()))
+    }
+
+    pub(super) fn backup(&self, file: PathBuf, source: Source) -> BoxedFuture<'_, Result<()>> {
+        Box::pin(self.explained(backup_file::save(&self.shared.raft, self.shared.cluster, source, file)))
+    }
+
+    pub(super) fn keep_state(&self, member: NodeId) -> BoxedFuture<'_, Result<()>> {
+        Box::pin(self.explained(self.shared.keep_state(member)))
+    }
+
+    pub(super) fn switch_version(&self) -> BoxedFuture<'_, Result<u32>> {
         Box::pin(async {
-            match self.shared.reset_clock().await {
-                Ok(()) => Ok(()),
-                Err(error) => Err(self.explain(error).await),
+            tokio::select! {
+                biased;
+                result = self.explained(self.shared.switch_version()) => result,
+                stopped = self.stopped() => Err(Error::Unknown(format!("it is unknown whether the version was switched: {stopped}"))),
             }
         })
     }
 
-    pub(super) fn backup(&self, file: PathBuf) -> BoxedFuture<'_, Result<()>> {
-        Box::pin(async {
-            match backup_file::save(&self.shared.raft, self.member.client.cluster, file).await {
-                Ok(()) => Ok(()),
-                Err(error) => Err(self.explain(error).await),
-            }
-        })
+    async fn explained<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
+        match call.await {
+            Ok(value) => Ok(value),
+            Err(error) => Err(self.explain(error).await),
+        }
     }
 
     pub(super) async fn stopped(&self) -> Stopped {
@@ -187,8 +226,19 @@ impl AnyNode {
 
     pub(super) fn shutdown(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
-            self.shared.tick_before_shutdown().await;
-            self.shared.record_hash().await;
+            let shared = &self.shared;
+            shared.tick_before_shutdown().await;
+
+            if shared.monitor.confirms() && shared.policy.compares {
+                shared.confirm_before_shutdown().await;
+            } else {
+                shared.record_hash().await;
+            }
+
+            // The next release may not reproduce this one's state, and a sole node has nobody to fetch it from.
+            if shared.policy.adopts && shared.stop_reason().is_none() {
+                shared.leave_the_past().await;
+            }
             self.member.shutdown().await;
         })
     }
@@ -200,4 +250,12 @@ impl AnyNode {
             error => error,
         }
     }
+}
+
+#[cold]
+fn too_much_unconfirmed() -> Error {
+    Error::Unavailable(format!(
+        "the command was not applied, because the log cannot be compacted until the state is confirmed. Either most \
+         voters are far behind, or {DISPUTE}"
+    ))
 }

@@ -1,8 +1,8 @@
-//! Keeps a node from serving a state that is not its cluster's (decision 41).
+//! Before the gate of decision 51, keeps a node from serving a state that is not its cluster's (decision 41).
 
 use std::{future::pending, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use quorate_core::{Index, RoleKind};
+use quorate_core::Index;
 use quorate_runtime_tokio::Agreement;
 use tokio::time::{sleep, timeout};
 use tracing::{error, warn};
@@ -23,7 +23,8 @@ impl NodeShared {
     /// Returns the index at which a majority had another state, unless one has shared this node's since.
     pub(super) fn outvoted_at(&self, agreement: &Agreement) -> Option<Index> {
         let is_proof = self.monitor.comparable_since().is_some_and(|since| agreement.outvoted >= since);
-        (is_proof && agreement.outvoted >= agreement.confirmed).then_some(agreement.outvoted)
+        (is_proof && !self.monitor.confirms() && agreement.outvoted >= agreement.confirmed)
+            .then_some(agreement.outvoted)
     }
 
     /// Records the hash of the current state, so that the next start can verify its replay up to here.
@@ -37,7 +38,8 @@ impl NodeShared {
     pub(super) async fn until_majority_agrees(&self) {
         let from = self.raft.progress().borrow().applied;
         let mut unanswered = 0;
-        while self.monitor.comparable_since().is_some() && unanswered < UNANSWERED {
+        while self.monitor.comparable_since().is_some() && !self.monitor.confirms() && unanswered < UNANSWERED
+        {
             let was_applied = self.raft.propose(Control::Compare(())).await.is_ok();
             // This waits for the node's own hash, which can take longer than a read may.
             while self.raft.read(|_| ()).await.is_err() {
@@ -48,7 +50,7 @@ impl NodeShared {
                 false => self.policy.tick + self.monitor.hashed().took * 2,
             };
             let confirmed = async {
-                while self.agreement().confirmed <= from {
+                while self.agreement().confirmed <= from && !self.monitor.confirms() {
                     sleep(POLL).await;
                 }
             };
@@ -63,8 +65,8 @@ impl NodeShared {
                 error!(
                     node = %self.raft.id(),
                     "this node is waiting: its state differs from another member's, and no majority agrees on one. \
-                     Start the missing members, or set `stop_on_divergence(false)` on the node whose state to keep \
-                     and start the others with empty directories, one at a time"
+                     Start the missing members. To keep one member's state, start all with `stop_on_divergence(false)` \
+                     and this release of quorate, and then call `keep_state`"
                 );
             }
         }
@@ -80,10 +82,7 @@ impl NodeShared {
             // The recorded hash is of the wrong state. If the fault was in memory, a replay gives the right one.
             self.monitor.hashed().is_wrong = true;
             self.save_hash().await;
-            let reason = Stopped::Diverged { node: self.raft.id(), index };
-            error!("{reason}");
-            self.monitor.fail(reason);
-            self.raft.shutdown().await;
+            self.stop(Stopped::Diverged { node: self.raft.id(), index }).await;
         }
         pending::<()>().await;
     }
@@ -97,29 +96,40 @@ impl NodeShared {
         self.is_hash_arbitrary.load(Relaxed)
     }
 
-    pub(super) async fn compare_forever(&self) {
+    /// Records and compares hashes until the gate. The log then takes the place of the node file.
+    pub(super) async fn compare_outside_the_log(&self) {
+        tokio::select! {
+            biased;
+            () = self.monitor.until(|standing| (standing.confirmed() > 0).then_some(())) => {}
+            () = self.compare_periodically() => {}
+        }
+
+        self.monitor.hashed().recorded_hash = None;
+        if let Err(error) = self.file.update_recorded_hash(|stored| *stored = None).await {
+            warn!(node = %self.raft.id(), %error, "cannot remove the state's hash from the node file");
+        }
+    }
+
+    async fn compare_periodically(&self) {
         let mut work = 0;
-        let mut due_since = None;
         for tick in (1..=TICKS_PER_COMPARISON).cycle() {
             sleep(self.check_interval()).await;
-            let progress = *self.raft.progress().borrow();
             // A cluster that only waits for a timer is at rest.
-            let work_now = progress.applied.0.saturating_sub(self.monitor.stopwatch.idle_ticks());
+            let applied = self.raft.progress().borrow().applied;
+            let work_now = applied.0.saturating_sub(self.monitor.stopwatch.idle_ticks());
             let is_busy = work_now > work;
             work = work.max(work_now);
-            let is_leader = progress.leadership.role == RoleKind::Leader;
-            if is_busy || due_since.is_some() {
-                due_since = self.propose_overdue(due_since, is_leader).await;
-            }
+
             let is_comparison = tick == TICKS_PER_COMPARISON;
-            if !self.policy.compares || !(is_busy || is_comparison) {
-                continue;
-            }
-            if self.raft.compare_state().await.is_ok() {
+            if (is_busy || is_comparison) && self.raft.compare_state().await.is_ok() {
                 self.save_hash().await;
             }
             // Replicas that are at rest hash at the same index, and need no entry for that.
-            if is_comparison && is_busy && is_leader && self.monitor.comparable_since().is_some() {
+            if is_comparison
+                && is_busy
+                && self.term_as_leader().is_some()
+                && self.monitor.comparable_since().is_some()
+            {
                 let _repeated_later = self.raft.propose(Control::Compare(())).await;
             }
         }
@@ -129,7 +139,7 @@ impl NodeShared {
         *self.raft.agreement().borrow()
     }
 
-    fn check_interval(&self) -> Duration {
+    pub(super) fn check_interval(&self) -> Duration {
         self.policy.tick.max(self.monitor.hashed().took.saturating_mul(PAUSE_PER_HASH))
     }
 

@@ -3,7 +3,7 @@
 //! Until an attempt may have had an effect, a batch is rebuilt before each attempt from the calls that still wait.
 //! After that its contents are fixed, because the session recognizes a retry by its number alone.
 
-use std::{pin::pin, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_core::{Entry, StateMachine, sessions::Sessions};
@@ -20,6 +20,7 @@ use super::envelope_writer::{ConfirmedTime, EnvelopeWriter};
 use crate::{
     error::{Error, Result, Stopped},
     replica::ReplicaReply,
+    state::Monitor,
 };
 
 /// The pause between two attempts on the same leader grows from the first value to the second.
@@ -52,7 +53,10 @@ pub(super) struct EntrySender {
 impl EntrySender {
     pub(super) fn new(raft: runtime::Node<AnyMachine>, timeout: Duration, envelopes: EnvelopeWriter) -> Self {
         // These sessions never expire by time, so they need no clock. Each call has its own deadline.
-        let session = sessions::Client::new(Proposer(raft.clone())).clock(|| 0).timeout(Duration::MAX);
+        let session =
+            sessions::Client::new(Proposer { raft: raft.clone(), monitor: envelopes.monitor.clone() })
+                .clock(|| 0)
+                .timeout(Duration::MAX);
         Self { raft, session, timeout, envelopes }
     }
 
@@ -162,17 +166,29 @@ impl StateMachine for Opaque {
 }
 
 /// Submits session commands to a [`Replica`](crate::Replica).
-struct Proposer(runtime::Node<AnyMachine>);
+struct Proposer {
+    raft: runtime::Node<AnyMachine>,
+    monitor: Arc<Monitor>,
+}
+
+impl Proposer {
+    /// Keeps retries out of the log while the replicas would not apply them.
+    fn check_not_held(&self) -> Result<(), ProposeError> {
+        if self.monitor.is_held.get() { Err(held()) } else { Ok(()) }
+    }
+}
 
 impl Propose for Proposer {
     type Error = ProposeError;
 
     async fn propose(&self, command: sessions::Command) -> Result<sessions::Reply, ProposeError> {
-        session_reply(self.0.propose(command).await?)
+        self.check_not_held()?;
+        session_reply(self.raft.propose(command).await?)
     }
 
     async fn try_propose(&self, command: sessions::Command) -> Result<sessions::Reply, ProposeError> {
-        session_reply(self.0.try_propose(command).await?)
+        self.check_not_held()?;
+        session_reply(self.raft.try_propose(command).await?)
     }
 
     fn failure(error: &ProposeError) -> Failure {
@@ -183,6 +199,16 @@ impl Propose for Proposer {
 fn session_reply(reply: AnyReply) -> Result<sessions::Reply, ProposeError> {
     match reply.downcast() {
         ReplicaReply::Session(reply) => Ok(reply),
+        ReplicaReply::Held => Err(held()),
+        ReplicaReply::Withheld => {
+            Err(ProposeError::Unknown { why: "the leader is repairing its state".into() })
+        }
         reply @ ReplicaReply::Members(_) => Err(ProposeError::Reply { why: format!("unexpected {reply:?}") }),
+    }
+}
+
+fn held() -> ProposeError {
+    ProposeError::Overloaded {
+        what: "the cluster is paused to switch its version or to choose a state".into(),
     }
 }

@@ -14,7 +14,7 @@ use crate::{
 
 pub(super) struct EnvelopeWriter {
     survey: Survey,
-    monitor: Arc<Monitor>,
+    pub(super) monitor: Arc<Monitor>,
     pub(super) clock: WallClock,
     /// Whether all commands get an envelope, and not only fenced ones.
     pub(super) uses_context: bool,
@@ -70,6 +70,13 @@ impl EnvelopeWriter {
         let wall = u64::try_from(time.wall.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
         let envelope = Envelope { fence: fence.0, wall, seed: self.survey.random(), ..Envelope::default() };
         envelope.after_resets(time.resets).seal(contents)
+    }
+
+    /// Returns an envelope for a migration whose result is dropped, so that its time need not be confirmed.
+    pub(super) fn for_rehearsal(&self) -> Option<Envelope> {
+        let (resets, _) = self.monitor.stopwatch.resets();
+        let time = self.time().unwrap_or_else(|| ConfirmedTime { wall: Some(self.clock.own()), resets });
+        Envelope::open(&self.seal(Bytes::new(), time)).0
     }
 
     /// Keeps the time confirmed, so that commands rarely wait for it. Never returns.

@@ -8,17 +8,23 @@
 //! | `shared` | What the handles and the tasks share |
 //! | `submit`, `entry_sender`, `envelope_writer` | Batch commands, and get each entry into the log exactly once |
 //! | `startup`, `versions` | Prepare to serve; propose the initial state and the switch to a new version |
-//! | `divergence` | Records and compares the state's hash |
+//! | `confirmation`, `guard` | Confirm the state in the log, and let only a confirmed one be stored |
+//! | `repair`, `holds` | Replace a state that is not the confirmed one; choose one in a dispute |
+//! | `divergence` | Records and compares the state's hash while a member runs a release without confirmations |
 //! | `ticks`, `skew` | Drive the replicated clock; report and correct its error |
 //! | `leader`, `status`, `backup` | Tasks on the leader, health checks, and backups |
 
 mod any;
 pub(crate) mod backup;
+mod confirmation;
 mod divergence;
 mod entry_sender;
 mod envelope_writer;
+mod guard;
+mod holds;
 mod leader;
 mod membership;
+mod repair;
 mod shared;
 mod skew;
 mod startup;
@@ -37,7 +43,7 @@ use tokio::time::Instant;
 #[cfg(doc)]
 use crate::{env::Health, error::Error};
 use crate::{
-    env::{Probe as _, Status},
+    env::{Probe as _, Status, backup_file::Source},
     error::{Result, Stopped},
     replica::Replica,
     state::{Adapter as _, Events, Reading, Replicate, events::Topic},
@@ -45,6 +51,7 @@ use crate::{
 use shared::NodeShared;
 
 pub(crate) use any::{AnyNode, Options};
+pub(crate) use guard::Guard;
 pub use membership::MemberInfo;
 pub(crate) use shared::CheckPolicy;
 pub(crate) use submit::{Limits, entry_overhead};
@@ -99,6 +106,10 @@ impl<S: Replicate> Node<S> {
         let shared = self.shared();
         let deadline = Instant::now() + shared.submitter.limits().timeout;
         let required_version = S::PrivateAdapter::required_version(&command);
+        // A command of a later version has an error of its own.
+        if shared.monitor.has_unknown_variants.get() && required_version <= shared.monitor.version() {
+            shared.refuse_unknown_variant(&|variant| S::PrivateAdapter::has_variant(&command, variant))?;
+        }
         let command = S::PrivateAdapter::encode(command, shared.monitor.formats())?;
 
         let reply = self.any().propose(command, required_version, self.fence, deadline).await?;
@@ -115,8 +126,7 @@ impl<S: Replicate> Node<S> {
         &self,
         read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Result<R> {
-        self.finish(self.raft().read(|replica| S::PrivateAdapter::begin_read(replica.machine(), read)).await)
-            .await
+        self.finish(self.raft().read(|replica| Self::begin_read(replica, read)).await).await
     }
 
     /// Like [`Node::read`], but needs no quorum. The state includes every command that **this** node has
@@ -129,10 +139,7 @@ impl<S: Replicate> Node<S> {
         &self,
         read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Result<R> {
-        self.finish(
-            self.raft().read_stale(|replica| S::PrivateAdapter::begin_read(replica.machine(), read)).await,
-        )
-        .await
+        self.finish(self.raft().read_stale(|replica| Self::begin_read(replica, read)).await).await
     }
 
     /// Returns this node's id.
@@ -153,8 +160,8 @@ impl<S: Replicate> Node<S> {
         self.raft().leadership().borrow().leader
     }
 
-    /// Returns whether this node can serve: it completes a [read](Node::read) within an election timeout, and no
-    /// majority has another state. For a check that also works during the start, see [`Health`].
+    /// Returns whether this node can serve: it completes a [read](Node::read) within an election timeout, and its
+    /// state is neither wrong nor [disputed](crate::App#determinism). For a check that also works during the start, see [`Health`].
     pub async fn is_ready(&self) -> bool {
         self.shared().clone().is_ready().await
     }
@@ -187,7 +194,38 @@ impl<S: Replicate> Node<S> {
     /// # Errors
     /// [`Error::Backup`] if `file` exists or cannot be written, and otherwise as [`Node::read`].
     pub async fn backup(&self, file: impl Into<PathBuf>) -> Result<()> {
-        self.any().backup(file.into()).await
+        self.any().backup(file.into(), Source::Confirmed).await
+    }
+
+    /// Like [`Node::backup`], but saves this node's state even if it is [disputed](crate::App#determinism). Use it to keep
+    /// or examine each member's state before you call [`Node::keep_state`].
+    ///
+    /// # Errors
+    /// As [`Node::backup`].
+    pub async fn backup_unconfirmed(&self, file: impl Into<PathBuf>) -> Result<()> {
+        self.any().backup(file.into(), Source::Own).await
+    }
+
+    /// Ends a [dispute](crate::App#determinism) by making the state of `member` the confirmed one. Commands wait while that
+    /// member writes a snapshot. Every replica with another state then fetches it, **even if a majority has that other
+    /// state**. Works on any node.
+    ///
+    /// # Errors
+    /// [`Error::Membership`] if there is no such member, [`Error::Unavailable`] if it does not run or the cluster has no
+    /// quorum, and [`Error::Refused`] while a member runs quorate 0.1.2 or older.
+    pub async fn keep_state(&self, member: NodeId) -> Result<()> {
+        self.any().keep_state(member).await
+    }
+
+    /// Switches the cluster to the [version](crate::App#upgrades) of this node's release, and returns the cluster's
+    /// version. It is only needed with [`switch_manually`](crate::Builder::switch_manually), or to rehearse a failed
+    /// migration on this node again. Earlier releases cannot start afterwards.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if a member does not offer that version or the migration would fail, and otherwise as
+    /// [`Node::backup`] and [`Node::propose`]. It is safe to repeat the call.
+    pub async fn switch_version(&self) -> Result<u32> {
+        self.any().switch_version().await
     }
 
     /// Returns the current members, sorted by id.
@@ -259,6 +297,17 @@ impl<S: Replicate> Node<S> {
         self.any().shutdown().await;
     }
 
+    fn begin_read<R: Send + 'static>(
+        replica: &Replica<S::Machine>,
+        read: impl FnOnce(&S::State) -> R + Send + 'static,
+    ) -> Reading<R> {
+        if replica.is_withdrawn() {
+            Reading::Withdrawn
+        } else {
+            S::PrivateAdapter::begin_read(replica.machine(), read)
+        }
+    }
+
     async fn finish<R>(&self, begun: Result<Reading<R>, runtime::ReadError>) -> Result<R> {
         match begun {
             Ok(reading) => reading.finish().await,
@@ -285,9 +334,8 @@ impl<S: Replicate> Node<S> {
         read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Result<(R, Events<S::Event>)> {
         let topic = self.inner.events.clone();
-        let begin = move |replica: &Replica<_>| {
-            (S::PrivateAdapter::begin_read(replica.machine(), read), Events::of(&topic, Index(0)))
-        };
+        let begin =
+            move |replica: &Replica<_>| (Self::begin_read(replica, read), Events::of(&topic, Index(0)));
         match self.raft().read(begin).await {
             Ok((reading, events)) => Ok((reading.finish().await?, events)),
             Err(error) => Err(self.any().explain(error.into()).await),

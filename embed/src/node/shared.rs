@@ -1,20 +1,26 @@
 //! [`NodeShared`]: what a node's handles and tasks share. The other modules add its methods, one job each.
 
 use std::{
-    sync::{Arc, atomic::AtomicBool},
+    future::pending,
+    path::PathBuf,
+    sync::{Arc, Mutex, atomic::AtomicBool},
     time::Duration,
 };
 
 use quorate_core::{RoleKind, Term};
 use quorate_runtime_tokio::{self as runtime, AnyMachine, ReadError};
-use tokio::sync::{oneshot, watch};
+use tokio::{
+    sync::{oneshot, watch},
+    time::sleep,
+};
+use tracing::error;
 
-use super::{backup, submit::Submitter};
+use super::{backup, guard::Guard, submit::Submitter, versions::Offer};
 use crate::{
     cluster::{NodeFile, Survey},
     error::Stopped,
     replica::{AnyReplica, DowncastReplica},
-    state::Monitor,
+    state::{Flag, Kind, Monitor},
 };
 
 /// How often a starting node checks whether the entries that it waits for have been applied.
@@ -29,6 +35,22 @@ pub(super) struct NodeShared {
     pub(super) file: NodeFile,
     pub(super) survey: Survey,
     pub(super) policy: CheckPolicy,
+    pub(super) kind: Kind,
+    /// The version of the application's release.
+    pub(super) release: u32,
+    pub(super) cluster: u64,
+    /// The node's directory, unless it is simulated.
+    pub(super) dir: Option<PathBuf>,
+    /// See [`Builder::backups`](crate::Builder::backups).
+    pub(super) backup_dir: Option<PathBuf>,
+    pub(super) guard: Arc<Guard>,
+    /// Whether the node's directory was in use before this start.
+    pub(super) has_run_before: bool,
+    /// Whether the start has returned.
+    pub(super) has_started: Flag,
+    pub(super) offer: Mutex<Offer>,
+    /// Held while this node switches the version.
+    pub(super) switching: tokio::sync::Mutex<()>,
     pub(super) stopped: watch::Receiver<Option<Stopped>>,
     pub(super) backups: watch::Receiver<backup::Progress>,
     /// Equal states were found to have different hashes.
@@ -41,23 +63,76 @@ pub(crate) struct CheckPolicy {
     pub(crate) tick: Duration,
     /// Whether replicas compare their hashes.
     pub(crate) compares: bool,
-    /// Whether a diverged node stops.
+    /// Whether a node gives up a state that is not its cluster's.
     pub(crate) stops: bool,
+    /// See [`Builder::adopt_confirmed_state`](crate::Builder::adopt_confirmed_state).
+    pub(crate) adopts: bool,
+    /// See [`Builder::switch_manually`](crate::Builder::switch_manually).
+    pub(crate) switches_manually: bool,
 }
 
 impl NodeShared {
-    /// Records and compares hashes, switches versions and drives the clock, until the node stops.
+    /// Confirms and repairs the state, until the node stops. A start depends on this: a learner is promoted only after it.
+    pub(super) async fn run_early_tasks(self: Arc<Self>) {
+        let confirm = async {
+            self.catch_up().await;
+            tokio::select! {
+                biased;
+                () = self.report_forever() => {}
+                () = self.tend_holds() => {}
+                () = self.watch_disputes() => {}
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = self.raft.stopped() => {}
+            () = self.monitor.must_stop.notified() => self.raft.shutdown().await,
+            () = self.repair_forever() => {}
+            () = confirm => {}
+        }
+    }
+
+    /// Compares hashes, switches versions and drives the clock, from the end of the start until the node stops.
     pub(super) async fn run_tasks(self: Arc<Self>) {
+        let compare = async {
+            self.compare_outside_the_log().await;
+            self.compare_in_the_log().await;
+        };
         let envelopes = self.submitter.envelopes();
         tokio::select! {
             biased;
             _ = self.raft.stopped() => {}
             () = self.stop_if_outvoted(), if self.policy.stops => {}
-            () = self.monitor.must_stop.notified() => self.raft.shutdown().await,
-            () = self.compare_forever() => {}
+            () = compare, if self.policy.compares => {}
+            () = self.follow_versions() => {}
             () = self.drive_timers() => {}
             () = envelopes.keep_surveying(self.policy.tick), if envelopes.uses_context => {}
         }
+    }
+
+    /// Waits until the replica has applied everything that was committed before the start, and tells it.
+    async fn catch_up(&self) {
+        while self.raft.read(|_| ()).await.is_err() {
+            sleep(POLL).await;
+        }
+        self.monitor.has_caught_up.set(true);
+        self.monitor.update_standing(|_| {});
+    }
+
+    pub(super) async fn until_caught_up(&self) {
+        self.monitor.until(|_| self.monitor.has_caught_up.get().then_some(())).await;
+    }
+
+    pub(super) async fn stop(&self, reason: Stopped) {
+        error!("{reason}");
+        self.monitor.fail(reason);
+        self.raft.shutdown().await;
+    }
+
+    /// Stops the node, for a caller that has nothing to return then. Whoever awaits it also watches for the stop.
+    pub(super) async fn stop_and_wait<T>(&self, reason: Stopped) -> T {
+        self.stop(reason).await;
+        pending().await
     }
 
     /// Returns the current term if this node leads.
@@ -74,7 +149,7 @@ impl NodeShared {
     /// Performs a linearizable read of the replica.
     pub(super) async fn read<R: Send + 'static>(
         &self,
-        read: fn(&dyn AnyReplica) -> R,
+        read: impl FnOnce(&dyn AnyReplica) -> R + Send + 'static,
     ) -> Result<R, ReadError> {
         let replica = self.replica;
         self.raft.read(move |machine| read(replica(machine))).await
@@ -83,14 +158,17 @@ impl NodeShared {
     /// Reads whatever this node has applied.
     pub(super) async fn inspect<R: Send + 'static>(
         &self,
-        read: fn(&dyn AnyReplica) -> R,
+        read: impl FnOnce(&dyn AnyReplica) -> R + Send + 'static,
     ) -> Result<R, ReadError> {
         let replica = self.replica;
         self.raft.inspect(move |machine| read(replica(machine))).await
     }
 
     /// Runs a read of the whole state. Once it has begun, it may take longer than the runtime's timeout.
-    pub(super) async fn read_slowly<R: Send + 'static>(&self, read: fn(&dyn AnyReplica) -> R) -> Option<R> {
+    pub(super) async fn read_slowly<R: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn AnyReplica) -> R + Send + 'static,
+    ) -> Option<R> {
         let replica = self.replica;
         let (sender, result) = oneshot::channel();
         let _timed_out = self.raft.inspect(move |machine| drop(sender.send(read(replica(machine))))).await;

@@ -6,7 +6,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::shared::{NodeShared, POLL};
-use crate::{cluster::REMINDER, members::control::Client};
+use crate::{cluster::REMINDER, error::Stopped, members::control::Client};
 
 impl NodeShared {
     /// Returns once the node, which has caught up, may serve. Never returns if the node stops first.
@@ -20,6 +20,12 @@ impl NodeShared {
     async fn prepare_silently(&self, members: &Client, initial_hash: Option<u64>) {
         // A snapshot may have skipped the entry of the recorded hash.
         self.monitor.set_replaying(false);
+        self.until_caught_up().await;
+        if self.policy.stops {
+            self.until_not_departed().await;
+        }
+        self.check_timers().await;
+
         while !has_published(members).await {
             sleep(POLL).await;
         }
@@ -27,14 +33,8 @@ impl NodeShared {
             // If this fails, the node still serves reads, and its commands wait for a later survey.
             self.submitter.envelopes().clock.refresh().await;
         }
-        loop {
-            match self.inspect(|replica| replica.due()).await {
-                Ok(None) => break,
-                Ok(Some(due)) => self.propose_due(due).await,
-                Err(_) => {}
-            }
-            sleep(POLL).await;
-        }
+        self.establish_formats().await;
+
         let recorded = self.inspect(|replica| replica.initial_hash()).await.unwrap_or_default();
         if initial_hash.zip(recorded).is_some_and(|(ours, recorded)| ours != recorded) {
             warn!(
@@ -43,12 +43,40 @@ impl NodeShared {
                  command or `migrate` to change the state"
             );
         }
-        if self.policy.compares && self.policy.stops {
+
+        if self.policy.compares {
+            self.check_state().await;
+        }
+        if self.monitor.confirms() {
+            self.offer_and_switch().await;
+        }
+    }
+
+    /// Stops the node if a pending timer would do that later, when a rollback may no longer be possible.
+    async fn check_timers(&self) {
+        loop {
+            match self.read_slowly(|replica| replica.check_timers()).await {
+                Some(Ok(())) => return,
+                Some(Err(why)) => return self.stop_and_wait(Stopped::Incompatible { why }).await,
+                None => sleep(POLL).await,
+            }
+        }
+    }
+
+    async fn check_state(&self) {
+        if self.policy.stops {
+            // Both end at the gate.
             tokio::select! {
                 biased;
                 () = self.stop_if_outvoted() => {}
                 () = self.until_majority_agrees() => {}
             }
+        }
+
+        match (self.monitor.confirms(), self.policy.stops) {
+            (true, true) => self.confirm_at_start().await,
+            (true, false) => self.assert_own_state().await,
+            (false, _) => {}
         }
     }
 }

@@ -6,11 +6,35 @@ use quorate_core::RoleKind;
 use quorate_runtime_tokio::{Agreement, BoxFuture};
 use tokio::time::timeout;
 
-use super::shared::NodeShared;
+use super::{
+    confirmation::{DISPUTE, Unconfirmed},
+    shared::NodeShared,
+};
 use crate::{
     env::{Probe, Role, Status},
     error::Stopped,
 };
+
+impl NodeShared {
+    /// Returns why this node's state cannot be trusted.
+    fn state_problem(&self) -> Option<String> {
+        let (has_departed, is_disputed) = {
+            let standing = self.monitor.standing();
+            (standing.departure.is_some(), standing.is_disputed())
+        };
+        match (has_departed, self.policy.stops) {
+            (true, true) => Some(self.repair_problem()),
+            (true, false) => Some(Unconfirmed::Departed.to_string()),
+            (false, _) => is_disputed.then(|| DISPUTE.to_owned()),
+        }
+    }
+
+    async fn is_disputed_before_gate(&self) -> bool {
+        let Agreement { confirmed, disputed, .. } = self.agreement();
+        let is_comparable = self.monitor.comparable_since().is_some_and(|since| disputed >= since);
+        !self.monitor.confirms() && is_comparable && disputed > confirmed && !self.has_arbitrary_hash().await
+    }
+}
 
 impl Probe for NodeShared {
     fn is_running(&self) -> bool {
@@ -21,7 +45,9 @@ impl Probe for NodeShared {
         Box::pin(async move {
             let read = timeout(self.policy.tick, self.raft.read(|_| ())).await;
             let is_outvoted = self.outvoted_at(&self.agreement()).is_some();
-            read == Ok(Ok(())) && (!is_outvoted || self.has_arbitrary_hash().await)
+            read == Ok(Ok(()))
+                && self.state_problem().is_none()
+                && (!is_outvoted || self.has_arbitrary_hash().await)
         })
     }
 
@@ -47,11 +73,12 @@ impl Probe for NodeShared {
                 None => None,
             };
             let applied = self.raft.progress().borrow().applied;
-            let Agreement { confirmed, disputed, .. } = self.agreement();
-            let is_comparable = self.monitor.comparable_since().is_some_and(|since| disputed >= since);
-            let is_diverged = is_comparable && disputed > confirmed && !self.has_arbitrary_hash().await;
+            let state_problem = self.state_problem();
+            let is_diverged = state_problem.is_some() || self.is_disputed_before_gate().await;
             let backups = self.backups.borrow().clone();
-            let problems = self.clock_problem().into_iter().chain(backups.problem());
+            let switch_problem =
+                self.current_offer().problem.filter(|_| self.release > self.monitor.version());
+            let problems = [state_problem, switch_problem, self.clock_problem(), backups.problem()];
 
             Status {
                 role: match progress.leadership.role {
@@ -64,7 +91,7 @@ impl Probe for NodeShared {
                 version,
                 is_diverged,
                 clock_skew: self.clock_skew(),
-                problem: problems.reduce(|first, second| format!("{first}; {second}")),
+                problem: problems.into_iter().flatten().reduce(|first, second| format!("{first}; {second}")),
                 is_backup_overdue: backups.is_overdue(),
             }
         })

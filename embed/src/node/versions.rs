@@ -1,12 +1,21 @@
-//! Proposes the cluster's initial state, and the switch to each new version (decision 41).
+//! Proposes the cluster's initial state, the gate of decision 51, and the switch to each new version (decision 52).
+
+use std::sync::PoisonError;
 
 use bytes::Bytes;
-use tokio::time::Instant;
-use tracing::{debug, warn};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, error, warn};
 
-use super::{divergence::TICKS_PER_COMPARISON, shared::NodeShared};
+use super::{
+    divergence::TICKS_PER_COMPARISON,
+    shared::{NodeShared, POLL},
+};
 use crate::{
     cluster::JOIN_TIMEOUT,
+    confirm::{Hold, Standing},
+    error::{Error, Result, Stopped},
+    format::names::Variant,
+    members::RaftMembers,
     replica::{Control, Due, InitialPiece},
 };
 
@@ -16,19 +25,208 @@ const PIECE_BYTES: usize = 1 << 20;
 /// An upper bound of the bytes that an entry adds to a piece.
 const PIECE_OVERHEAD: usize = 32;
 
+/// Why a cluster cannot pass the gate.
+pub(super) const NEEDS_NEW_RELEASE: &str = "every member must have started with quorate 0.1.3 or later";
+
+/// What to do about a failed rehearsal.
+const CORRECT_IT: &str = "Correct the release, or roll it back";
+
+/// What this node has found out about the switch to its release's version.
+#[derive(Clone, Default, Debug)]
+pub(super) struct Offer {
+    /// The version that it offers, or `None` until it has rehearsed.
+    version: Option<u32>,
+    /// Why it does not offer its release's, or why its last attempt to switch has failed.
+    pub(super) problem: Option<String>,
+}
+
+/// Who wants a switch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Cause {
+    Automatic,
+    /// [`Node::switch_version`](crate::Node::switch_version).
+    Operator,
+}
+
 impl NodeShared {
-    /// Proposes the initial state or a migration. The caller retries if it is still due afterwards.
-    pub(super) async fn propose_due(&self, due: Due) {
-        let Due::Migrate(to) = due else {
-            self.propose_initial_state().await;
-            return;
-        };
-        let deadline = Instant::now() + self.policy.tick * TICKS_PER_COMPARISON;
-        if let Err(error) = self.submitter.submit_alone(Control::Migrate(to).into(), deadline).await {
-            debug!(node = %self.raft.id(), %error, "the switch to version {to} will be retried");
+    // ---- callers ----
+
+    /// Proposes what a starting node must see in the log before it compares its state.
+    pub(super) async fn establish_formats(&self) {
+        self.propose_until_switch(Cause::Automatic).await;
+    }
+
+    /// Offers this release's version, and switches if that was the last offer that was missing.
+    pub(super) async fn offer_and_switch(&self) {
+        self.announce().await;
+        if let Ok(Some(Due::Switch(version))) = self.due(Cause::Automatic).await {
+            let _in_the_status = self.switch(version).await;
         }
-        // The leader may have replied before this node applied the entry.
-        let _retried_anyway = self.raft.read(|_| ()).await;
+    }
+
+    /// Implements [`Node::switch_version`](crate::Node::switch_version).
+    pub(super) async fn switch_version(&self) -> Result<u32> {
+        let patience = self.submitter.limits().timeout;
+        let timed_out = |_| Error::Unavailable(format!("no quorum has answered within {patience:?}"));
+        self.raft.read(|_| ()).await?;
+
+        // The data may have been corrected since the last rehearsal.
+        self.update_offer(|offer| *offer = Offer::default());
+        timeout(patience, self.propose_until_switch(Cause::Operator)).await.map_err(timed_out)?;
+        self.offer().await;
+        timeout(patience, self.announce()).await.map_err(timed_out)?;
+
+        // If the gate has only just been passed, the others are announcing themselves.
+        for _ in 0..TICKS_PER_COMPARISON {
+            match self.due(Cause::Operator).await? {
+                _ if self.monitor.version() >= self.release => break,
+                Some(Due::Switch(version)) => self.switch(version).await?,
+                _ => sleep(self.policy.tick / 4).await,
+            }
+        }
+
+        let version = self.monitor.version();
+        match (version >= self.release, self.monitor.confirms()) {
+            (true, true) => Ok(version),
+            (true, false) => Err(Error::Refused(format!("nothing was switched: {NEEDS_NEW_RELEASE}"))),
+            (false, _) => Err(Error::Refused(self.why_not_due().await?)),
+        }
+    }
+
+    /// Proposes what no starting node has, such as the switch after the last old member was removed. Never returns.
+    pub(super) async fn follow_versions(&self) {
+        let mut has_announced = false;
+        let mut applied = None;
+        let mut due_since = None;
+        loop {
+            let gate =
+                self.monitor.until(|standing| standing.count.as_ref().map(drop).filter(|()| !has_announced));
+            if timeout(self.policy.tick, gate).await.is_ok() {
+                has_announced = true;
+                self.offer_and_switch().await;
+            }
+
+            let applied_now = Some(self.raft.progress().borrow().applied);
+            if std::mem::replace(&mut applied, applied_now) != applied_now || due_since.is_some() {
+                due_since = self.propose_overdue(due_since).await;
+            }
+        }
+    }
+
+    /// Returns since when something has been due.
+    async fn propose_overdue(&self, since: Option<Instant>) -> Option<Instant> {
+        let since = since.unwrap_or_else(Instant::now);
+        let Ok(due) = self.due(Cause::Automatic).await else { return Some(since) };
+        let due = due?;
+
+        // A member that replaces itself is absent for a moment, and may return with its old release.
+        if self.term_as_leader().is_none() || since.elapsed() <= JOIN_TIMEOUT {
+            return Some(since);
+        }
+        self.propose_due(due).await;
+        Some(Instant::now())
+    }
+
+    /// Refuses a command that `has` a variant at which some member would stop.
+    pub(super) fn refuse_unknown_variant(&self, has: &dyn Fn(&Variant) -> bool) -> Result<()> {
+        let unknown = self.monitor.unknown_variants();
+        unknown.iter().find(|(_, variant)| has(variant)).map_or(Ok(()), |(node, variant)| {
+            let why = node.map_or_else(
+                || format!("a rollback could not decode `{variant}`. Repeat it after the switch to version {}", self.release),
+                |node| {
+                    format!(
+                        "the release on node {node} cannot decode `{variant}`. Repeat it once every member has been \
+                         upgraded"
+                    )
+                },
+            );
+            Err(Error::Refused(format!("the command was not proposed, because {why}")))
+        })
+    }
+
+    // ---- what is due ----
+
+    /// Returns the next entry that the cluster needs, and that this node may propose.
+    async fn due(&self, cause: Cause) -> Result<Option<Due>> {
+        let (due, is_new, is_manual) = self.inspect(|it| (it.due(), it.is_new(), it.is_manual())).await?;
+        let waits_for_operator =
+            (is_manual || self.policy.switches_manually) && !is_new && cause == Cause::Automatic;
+
+        Ok(match due {
+            Some(Due::Initial) => due,
+            _ if waits_for_operator => None,
+            Some(Due::Migrate(version) | Due::Switch(version)) if version > self.offer().await => None,
+            // The previous release may be built on one of this crate that cannot pass the gate.
+            Some(Due::BeginConfirming) if self.release > self.offer().await => None,
+            _ => due,
+        })
+    }
+
+    async fn why_not_due(&self) -> Result<String> {
+        let own = self.current_offer().problem;
+        let offers = self.inspect(|replica| replica.offers()).await?;
+        let behind =
+            offers.iter().filter(|(_, version)| *version < self.release).map(|(node, _)| node.to_string());
+
+        Ok(own.unwrap_or_else(|| {
+            format!(
+                "the cluster cannot switch to version {} yet: the nodes [{}] have not started with a release that \
+                 has it, or its migration has failed there. Check their status, or remove them",
+                self.release,
+                behind.collect::<Vec<_>>().join(", ")
+            )
+        }))
+    }
+
+    /// Proposes everything that comes before a switch.
+    async fn propose_until_switch(&self, cause: Cause) {
+        let began = Instant::now();
+        loop {
+            match self.due(cause).await {
+                Ok(None | Some(Due::Switch(_))) => return,
+                // The missing founder may be about to say that it runs an older release.
+                Ok(Some(Due::BeginConfirmingEarly)) if began.elapsed() < self.policy.tick => {}
+                Ok(Some(due)) => self.propose_due(due).await,
+                Err(_) => {}
+            }
+            sleep(POLL).await;
+        }
+    }
+
+    /// The caller retries if it is still due afterwards.
+    async fn propose_due(&self, due: Due) {
+        match due {
+            Due::Initial => drop(self.propose_initial_state().await),
+            Due::BeginConfirming | Due::BeginConfirmingEarly => drop(self.propose_gate().await),
+            Due::Switch(version) => drop(self.switch(version).await),
+            Due::Migrate(version) => {
+                if let Err(error) = self.submit_control(Control::Migrate(version)).await {
+                    debug!(node = %self.raft.id(), %error, "the switch to version {version} will be retried");
+                }
+            }
+        }
+    }
+
+    /// Proposes an entry with an envelope, and waits until this node has applied it.
+    async fn submit_control(&self, control: Control) -> Result<()> {
+        let deadline = Instant::now() + self.policy.tick * TICKS_PER_COMPARISON;
+        self.submitter.submit_alone(control.into(), deadline).await?;
+        Ok(self.raft.read(|_| ()).await?)
+    }
+
+    async fn propose_gate(&self) -> Option<()> {
+        if self.release > self.monitor.version() {
+            self.back_up_unless_impossible(self.release).await.ok()?;
+        }
+
+        // The replicas ignore the entry if the membership changes after this read.
+        let index = self.read(|replica| replica.membership_index()).await.ok()?;
+        let status = self.raft.status().await.ok()?.raft;
+        if status.membership_index <= status.commit {
+            let members = RaftMembers::of(index, &status.membership);
+            self.raft.propose(Control::BeginConfirming(members)).await.ok()?;
+        }
+        self.raft.read(|_| ()).await.ok()
     }
 
     /// On the leader, replicates its state, to which no command has been applied. Gives up at the first failure.
@@ -48,16 +246,145 @@ impl NodeShared {
         Some(())
     }
 
-    /// Proposes what no starting node has, such as the switch after the last old member was removed. Returns since
-    /// when something has been due.
-    pub(super) async fn propose_overdue(&self, since: Option<Instant>, is_leader: bool) -> Option<Instant> {
-        let since = since.unwrap_or_else(Instant::now);
-        let Ok(due) = self.inspect(|replica| replica.due()).await else { return Some(since) };
-        let due = due?;
-        // A member that replaces itself is absent for a moment, and may return with its old release.
-        if is_leader && since.elapsed() > JOIN_TIMEOUT {
-            self.propose_due(due).await;
+    // ---- offering a version ----
+
+    /// Returns the version that this node offers. It rehearses the migration first, once.
+    async fn offer(&self) -> u32 {
+        loop {
+            if let Some(version) = self.current_offer().version {
+                return version;
+            }
+            if self.release <= self.monitor.version() {
+                return self.release;
+            }
+
+            let release = self.release;
+            let envelope = self.submitter.envelopes().for_rehearsal();
+            match self
+                .read_slowly(move |replica| (replica.rehearse(release, envelope), replica.is_new()))
+                .await
+            {
+                Some((Ok(()), _)) => self.update_offer(|offer| offer.version = Some(release)),
+                // There is no previous version to go on with.
+                Some((Err(why), true)) => return self.stop_and_wait(Stopped::Incompatible { why }).await,
+                Some((Err(why), false)) => self.withdraw_offer(&format!("{why}. {CORRECT_IT}")),
+                None => sleep(POLL).await,
+            }
         }
-        Some(since)
+    }
+
+    fn withdraw_offer(&self, why: &str) {
+        let version = self.monitor.version();
+        let problem =
+            format!("the cluster stays at version {version}, and does not switch to {}: {why}", self.release);
+        error!(node = %self.raft.id(), "{problem}");
+        self.update_offer(|offer| *offer = Offer { version: Some(version), problem: Some(problem) });
+    }
+
+    /// Tells the cluster what this release offers and can decode. Does nothing before the gate.
+    pub(super) async fn announce(&self) {
+        let node = self.raft.id();
+        let is_manual = self.policy.switches_manually;
+        loop {
+            let offers = self.offer().await;
+            match self.read(move |replica| replica.due_announcement(node, offers, is_manual)).await {
+                Ok(None) => return,
+                Ok(Some(announcement)) => drop(self.raft.propose(Control::Announce(announcement)).await),
+                Err(_) => sleep(POLL).await,
+            }
+        }
+    }
+
+    pub(super) fn current_offer(&self) -> Offer {
+        self.offer.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn update_offer(&self, update: impl FnOnce(&mut Offer)) {
+        update(&mut self.offer.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    // ---- switching ----
+
+    /// Tries once to switch the cluster to `version`. Another member may do it meanwhile.
+    async fn switch(&self, version: u32) -> Result<()> {
+        let _turn = self.switching.lock().await;
+        let result = self.try_switch(version).await;
+        if self.monitor.version() >= version {
+            self.update_offer(|offer| offer.problem = None);
+            return Ok(());
+        }
+
+        if let Err(error) = &result {
+            warn!(node = %self.raft.id(), %error, "the switch to version {version} has failed");
+        }
+        result
+    }
+
+    async fn try_switch(&self, version: u32) -> Result<()> {
+        let busy = || {
+            Error::Unavailable("the state is disputed or is being replaced, so it was not switched".into())
+        };
+        if self.monitor.version() >= version || self.monitor.standing().is_in_doubt() {
+            return Err(busy());
+        }
+        self.back_up_unless_impossible(version).await?;
+
+        let node = self.raft.id().0;
+        self.submit_control(Control::Hold(node)).await?;
+        let hold = self.monitor.standing().hold().cloned().ok_or_else(busy)?;
+        if hold.node != node || hold.keeps_state {
+            self.until_ended(&hold).await;
+            return Err(busy());
+        }
+
+        let rehearsed = self.rehearse_held(&hold, version).await;
+        self.end_hold(&hold, if rehearsed.is_ok() { version } else { 0 }).await;
+        rehearsed.and_then(|()| Err(busy()))
+    }
+
+    async fn back_up_unless_impossible(&self, version: u32) -> Result<()> {
+        let Err(error) = self.back_up_before_switch(version).await else { return Ok(()) };
+
+        // The migration may be what corrects a state that cannot be written.
+        if self.read_slowly(|replica| replica.export().is_err()).await == Some(true) {
+            warn!(node = %self.raft.id(), %error, "switching to version {version} without a backup");
+            return Ok(());
+        }
+
+        // Each further attempt would write as much again.
+        if matches!(error, Error::Backup(_)) {
+            self.withdraw_offer(&format!(
+                "it needs a backup first ({error}). Make room, or set `Builder::backups` to a directory that has some. \
+                 Then restart this node, or call `switch_version`"
+            ));
+            self.announce().await;
+        }
+        Err(error)
+    }
+
+    /// Checks that the held state is confirmed, and that its migration succeeds.
+    async fn rehearse_held(&self, hold: &Hold, version: u32) -> Result<()> {
+        let is_decided = |standing: &Standing| {
+            let has_ended = standing.hold() != Some(hold) || standing.departure.is_some();
+            (has_ended || standing.confirmed() >= hold.index).then_some(!has_ended)
+        };
+        if timeout(self.report_patience(), self.monitor.until(is_decided)).await != Ok(true) {
+            return Err(Error::Unavailable(
+                "no majority has confirmed the state, so it was not switched".into(),
+            ));
+        }
+
+        match self.read_slowly(move |replica| replica.rehearse(version, None)).await {
+            Some(Ok(())) => Ok(()),
+            Some(Err(why)) => {
+                // Otherwise the switch would still be due, and each attempt would pause the cluster.
+                self.withdraw_offer(&format!("{why}. {CORRECT_IT}"));
+                self.announce().await;
+                Err(Error::Refused(self.current_offer().problem.unwrap_or(why)))
+            }
+            None => {
+                Err(Error::Unavailable("the state machine is busy, so the state was not switched".into()))
+            }
+        }
     }
 }

@@ -5,8 +5,9 @@ use quorate_core::{LogId, PendingCheckpoint, StateError, StateMachine};
 
 use super::{
     Replica,
-    snapshot::{read_message, write_head, write_message},
+    snapshot::{read_message, write_message},
 };
+use crate::confirm::Report;
 
 /// The changes of a replay stay in memory until it is verified, but for no more checkpoints than this. The replay
 /// may be long, or wait for a follower that needs a snapshot.
@@ -19,6 +20,12 @@ struct History {
     has_writes: bool,
     #[prost(fixed64, optional, tag = "2")]
     restored_from: Option<u64>,
+    /// This replica's hashes at the open comparisons. Only `comparison` and `hash` are used.
+    #[prost(message, repeated, tag = "3")]
+    own: Vec<Report>,
+    /// Where this replica has departed from the confirmed state, if it has.
+    #[prost(uint64, optional, tag = "4")]
+    departed_at: Option<u64>,
 }
 
 impl<M: StateMachine> Replica<M> {
@@ -27,19 +34,31 @@ impl<M: StateMachine> Replica<M> {
             return Err(error);
         }
         // A release that computes another state must leave the previous one's data as it was.
-        if self.is_unverified() {
+        let is_catching_up = self.count.is_some() && !self.monitor.has_caught_up.get() && self.last.is_some();
+        if self.is_unverified() || is_catching_up {
             if self.postponed < MAX_POSTPONED {
                 self.postponed += u8::from(self.last.is_some());
                 return Ok(None);
             }
             self.monitor.set_replaying(false);
         }
+
+        // The last checkpoint then has the hash by which a restart finds the departure again. The state of a member
+        // can be chosen even so, and is written from a checkpoint.
+        let is_being_chosen = self.current_hold().is_some_and(|hold| hold.keeps_state);
+        if self.has_given_up || (self.monitor.is_withdrawn.get() && !is_being_chosen) {
+            return Ok(None);
+        }
+
+        let own = self.monitor.standing().own.clone().into_iter();
+        let own = own.map(|(comparison, hash)| Report { comparison, hash, ..Report::default() }).collect();
+        let departed_at = self.monitor.standing().departure.map(|departure| departure.index);
+        let history =
+            History { has_writes: self.has_writes, restored_from: self.restored_from, own, departed_at };
+
         let mut data = Vec::new();
-        write_head(&self.members, self.recorded, &mut data)?;
-        write_message(
-            &History { has_writes: self.has_writes, restored_from: self.restored_from },
-            &mut data,
-        )?;
+        self.head().write(&mut data)?;
+        write_message(&history, &mut data)?;
         self.sessions.begin_checkpoint(at, data)
     }
 
@@ -59,6 +78,13 @@ impl<M: StateMachine> Replica<M> {
         let history: History = read_message(&mut data)?.ok_or("it is truncated")?;
         self.has_writes = history.has_writes;
         self.restored_from = history.restored_from;
+
+        let mut standing = self.monitor.standing();
+        standing.own = history.own.iter().map(|own| (own.comparison, own.hash)).collect();
+        standing.is_inherited = true;
+        if let Some(index) = history.departed_at {
+            standing.depart(index, true, false);
+        }
         Ok(())
     }
 }

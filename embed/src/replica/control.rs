@@ -1,19 +1,24 @@
-//! The entries that record the initial state, switch to a new version, request a comparison, record a recovery, and
-//! reset the clock.
+//! The entries that are neither commands nor member updates, and what a replica does with each.
 //!
 //! Each is [`CONTROL`] followed by a protobuf message. The first release of this crate ignores such an entry. It must
 //! not ignore a [`Control::Migrate`], so that one is sent as a session command, at which it stops. One follows the
 //! initial state, even if the version is 1.
 
 use bytes::Bytes;
-use quorate_core::{Entry, LogId, StateMachine, sessions::Command};
+use quorate_core::{Entry, Index, LogId, StateMachine, sessions::Command};
 use quorate_transport_quic::ClusterId;
 use tracing::info;
 
-use super::{Release, Replica, release::RESET_PROTOCOL};
+use super::{
+    Announcement, Release, Replica,
+    release::{CONFIRM_PROTOCOL, RESET_PROTOCOL},
+};
 use crate::{
+    confirm::{Matched, Report},
     error::Stopped,
     format::{envelope::Envelope, markers::CONTROL},
+    members::RaftMembers,
+    state::Switch,
 };
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -32,6 +37,44 @@ pub(crate) enum Control {
     /// Sets the clock to the time in the entry's envelope, if all members still support that.
     #[prost(message, tag = "5")]
     ResetClock(()),
+    /// The gate: from here on, states are confirmed in the log. It is valid only with the current membership, which an
+    /// earlier snapshot does not tell a replica.
+    #[prost(message, tag = "6")]
+    BeginConfirming(RaftMembers),
+    #[prost(message, tag = "7")]
+    Report(Report),
+    #[prost(message, tag = "8")]
+    Matched(Matched),
+    #[prost(message, tag = "9")]
+    Keep(Keep),
+    #[prost(message, tag = "10")]
+    Announce(Announcement),
+    /// Holds the cluster for this member, which is about to switch the version.
+    #[prost(uint64, tag = "11")]
+    Hold(u64),
+    /// Ends a hold, in place of `Migrate` with a switch.
+    #[prost(message, tag = "12")]
+    EndHold(EndHold),
+}
+
+/// Makes a member's state the confirmed one, once it has written a snapshot and reported.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct Keep {
+    #[prost(uint64, tag = "1")]
+    pub(crate) member: u64,
+    /// See [`Hold::may_have_departed`](crate::confirm::Hold::may_have_departed).
+    #[prost(bool, tag = "2")]
+    pub(crate) may_have_departed: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct EndHold {
+    /// The hold's index. The entry has no effect once that hold has ended.
+    #[prost(uint64, tag = "1")]
+    pub(crate) hold: u64,
+    /// The version to switch to, or 0 for none.
+    #[prost(uint32, tag = "2")]
+    pub(crate) switch_to: u32,
 }
 
 /// A piece of the initial state. A piece at offset 0 discards those before it.
@@ -51,8 +94,15 @@ pub(crate) struct InitialPiece {
 
 #[derive(prost::Message)]
 struct Frame {
-    #[prost(oneof = "Control", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "Control", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     control: Option<Control>,
+}
+
+impl Control {
+    /// Decodes what follows the marker. Returns `None` if this release does not know it.
+    pub(super) fn read(message: &[u8]) -> Option<Self> {
+        <Frame as prost::Message>::decode(message).ok()?.control
+    }
 }
 
 impl From<Control> for Bytes {
@@ -66,6 +116,11 @@ impl From<Control> for Bytes {
 pub(crate) enum Due {
     Initial,
     Migrate(u32),
+    BeginConfirming,
+    /// Like `BeginConfirming`, in a new cluster of which a founder has not started.
+    BeginConfirmingEarly,
+    /// Like `Migrate`, after the gate.
+    Switch(u32),
 }
 
 impl<M: StateMachine> Replica<M> {
@@ -73,7 +128,36 @@ impl<M: StateMachine> Replica<M> {
         if self.takes_initial_state() {
             return Some(Due::Initial);
         }
+        if self.count.is_some() {
+            return self.offered_version().map(Due::Switch);
+        }
+
+        // The gate comes before a migration, which it makes safer.
+        if self.can_begin_confirming() {
+            if Release::of_all(&self.members).is_some() {
+                return Some(Due::BeginConfirming);
+            }
+            // A founder that is slow to start must not leave the first commands unprotected.
+            if self.is_new() {
+                return Some(Due::BeginConfirmingEarly);
+            }
+        }
         self.next_version().map(Due::Migrate)
+    }
+
+    /// Returns whether the cluster is still being formed, and has no data that a migration could harm.
+    pub(super) fn is_new(&self) -> bool {
+        // The runtime tests `restore` on the initial state, which belongs to no cluster.
+        let is_restored = self.restored_from.is_some_and(|cluster| cluster != 0);
+        self.count.is_none() && !self.has_writes && !is_restored
+    }
+
+    fn can_begin_confirming(&self) -> bool {
+        let is_forming =
+            self.takes_initial_state() || self.recorded.is_some_and(|recorded| recorded.version == 0);
+        let is_supported =
+            Release::of_started(&self.members).is_some_and(|common| common.protocol >= CONFIRM_PROTOCOL);
+        self.count.is_none() && is_supported && !is_forming
     }
 
     /// Returns the highest version to which the cluster may switch now, if there is one.
@@ -82,7 +166,7 @@ impl<M: StateMachine> Replica<M> {
         // A founder that is slow to start must not hold up a new cluster.
         let common =
             if current == 0 { Release::of_started(&self.members) } else { Release::of_all(&self.members) };
-        common.map(|common| common.app).filter(|version| *version > current)
+        common.map(|common| common.app).filter(|version| *version > current && self.count.is_none())
     }
 
     /// Returns the envelope and the message in `entry`, if that is a control entry.
@@ -98,20 +182,38 @@ impl<M: StateMachine> Replica<M> {
         (payload.first() == Some(&CONTROL)).then(|| (envelope, payload.slice(1..)))
     }
 
-    pub(super) fn apply_control(&mut self, entry: &Entry, envelope: Option<Envelope>, message: Bytes) {
+    pub(super) fn apply_control(&mut self, entry: &Entry, envelope: Option<Envelope>, message: &[u8]) {
         let index = entry.id.index;
-        match <Frame as prost::Message>::decode(message).ok().and_then(|frame| frame.control) {
-            Some(Control::Compare(())) => self.compare_at = index,
+        match Control::read(message) {
+            Some(Control::Compare(())) => self.compare(index),
             Some(Control::Initial(piece)) if piece.term == entry.id.term.0 => self.add_piece(&piece),
             Some(Control::Migrate(to)) if self.next_version().is_some_and(|next| next >= to) => {
-                self.migrate(entry.id, envelope, to);
+                self.migrate(index, entry.id, envelope, to);
+                self.compare(index);
             }
+            Some(Control::BeginConfirming(members))
+                if members.index == self.members.index && self.can_begin_confirming() =>
+            {
+                self.require_protocol(CONFIRM_PROTOCOL);
+                self.begin_confirming(index, &members);
+            }
+            Some(Control::Report(report)) => self.count_report(report),
+            Some(Control::Matched(matched)) => self.count_match(matched),
+            Some(Control::Keep(keep)) => self.keep(entry.id, keep),
+            Some(Control::Announce(announcement)) => self.announce(announcement),
+            Some(Control::Hold(member)) => self.hold_for_switch(entry.id, envelope, member),
+            Some(Control::EndHold(end)) => self.end_hold(index, end),
             Some(Control::Recovered(former)) => {
                 info!(%index, former = %ClusterId(former), "the cluster was recovered from a single node");
                 self.has_writes = true;
             }
             Some(Control::ResetClock(())) if self.can_reset_clock() => self.reset_clock(entry.id, envelope),
-            Some(Control::Initial(_) | Control::Migrate(_) | Control::ResetClock(())) => {}
+            Some(
+                Control::Initial(_)
+                | Control::Migrate(_)
+                | Control::ResetClock(())
+                | Control::BeginConfirming(_),
+            ) => {}
             None => {
                 self.error =
                     Some(format!("entry {index} needs a newer release of quorate; upgrade this node"));
@@ -146,8 +248,8 @@ impl<M: StateMachine> Replica<M> {
         self.recorded = Some(Recorded { version: 0, initial_hash: self.machine().state_hash(), protocol: 0 });
     }
 
-    fn migrate(&mut self, entry: LogId, envelope: Option<Envelope>, to: u32) {
-        let index = entry.index;
+    /// Migrates in the entry at `index`, as if that were `entry`.
+    pub(super) fn migrate(&mut self, index: Index, entry: LogId, envelope: Option<Envelope>, to: u32) {
         if !self.is_typed() || to < self.version() {
             return;
         }
@@ -156,10 +258,14 @@ impl<M: StateMachine> Replica<M> {
             return self.monitor.fail(Stopped::Outdated { cluster: to, release });
         }
         let versions = self.version() + 1..=to;
-        self.adapter.switch_version(self.sessions.machine_mut(), entry, envelope, versions);
+        // A state that is about to be replaced has not been rehearsed on.
+        self.has_given_up |= self.monitor.is_withdrawn.get();
+        if !self.has_given_up {
+            let switch = Switch { entry, envelope, versions, applied_at: index };
+            self.adapter.switch_version(self.sessions.machine_mut(), switch);
+        }
         info!(%index, "the application's state is at version {to}");
         self.recorded = Some(Recorded { version: to, ..self.recorded.unwrap_or_default() });
-        self.compare_at = index;
     }
 
     pub(super) fn can_reset_clock(&self) -> bool {
@@ -172,8 +278,12 @@ impl<M: StateMachine> Replica<M> {
         info!(index = %entry.index, "the service's clock was reset");
 
         // An older release would compute other times from here on.
+        self.require_protocol(RESET_PROTOCOL);
+    }
+
+    fn require_protocol(&mut self, protocol: u32) {
         let recorded = self.recorded.get_or_insert(Recorded { version: 1, ..Recorded::default() });
-        recorded.protocol = recorded.protocol.max(RESET_PROTOCOL);
+        recorded.protocol = recorded.protocol.max(protocol);
     }
 
     /// See [`Recorded::protocol`].

@@ -3,18 +3,17 @@
 use std::{
     fmt::Debug,
     marker::PhantomData,
-    ops::RangeInclusive,
     panic::{RefUnwindSafe, UnwindSafe},
 };
 
 use bytes::Bytes;
-use quorate_core::{LogId, StateMachine};
+use quorate_core::{Index, LogId, NodeId, StateMachine};
 use quorate_runtime_tokio::AnyMachine;
 
-use super::{Due, Replica};
+use super::{Announcement, Due, Replica};
 use crate::{
     format::{CodecError, Formats, envelope::Envelope},
-    state::{Adapter, Kind, Replicate},
+    state::{Adapter, Kind, Replicate, Switch},
 };
 
 /// What a node's tasks read from its [`Replica`].
@@ -25,6 +24,18 @@ pub(crate) trait AnyReplica {
     fn record_hash(&self) -> Option<u64>;
     fn has_arbitrary_hash(&self) -> bool;
     fn can_reset_clock(&self) -> bool;
+    fn takes_snapshots(&self) -> bool;
+    /// If nothing has changed since the last confirmation, returns whether the state still matches it.
+    fn check_at_rest(&self) -> Option<bool>;
+    /// Returns the index of the membership that the member list reflects.
+    fn membership_index(&self) -> Index;
+    fn check_timers(&self) -> Result<(), String>;
+    fn rehearse(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String>;
+    fn due_announcement(&self, node: NodeId, offers: u32, is_manual: bool) -> Option<Announcement>;
+    fn offers(&self) -> Vec<(NodeId, u32)>;
+    /// Returns whether any member has announced that a switch needs the operator's word.
+    fn is_manual(&self) -> bool;
+    fn is_new(&self) -> bool;
 }
 
 /// Finds the replica in the runtime's state machine.
@@ -61,21 +72,54 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
     fn can_reset_clock(&self) -> bool {
         Self::can_reset_clock(self)
     }
+
+    fn takes_snapshots(&self) -> bool {
+        self.is_typed() || self.machine().freeze().is_some()
+    }
+
+    fn check_at_rest(&self) -> Option<bool> {
+        Self::check_at_rest(self, || self.split_hash())
+    }
+
+    fn membership_index(&self) -> Index {
+        Index(self.members.index)
+    }
+
+    fn check_timers(&self) -> Result<(), String> {
+        self.adapter.check_timers(self.machine())
+    }
+
+    fn rehearse(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String> {
+        Self::rehearse(self, version, envelope)
+    }
+
+    fn due_announcement(&self, node: NodeId, offers: u32, is_manual: bool) -> Option<Announcement> {
+        Self::due_announcement(self, node, offers, is_manual)
+    }
+
+    fn offers(&self) -> Vec<(NodeId, u32)> {
+        Self::offers(self).collect()
+    }
+
+    fn is_manual(&self) -> bool {
+        self.releases.is_manual()
+    }
+
+    fn is_new(&self) -> bool {
+        Self::is_new(self)
+    }
 }
 
 /// What a [`Replica`] uses of an [`Adapter`]. It knows the state machine `M`, but not the state in it.
 pub(super) trait AnyAdapter<M>: Debug + Send + Sync + UnwindSafe + RefUnwindSafe {
     fn kind(&self) -> Kind;
     fn version(&self) -> u32;
-    fn switch_version(
-        &self,
-        machine: &mut M,
-        entry: LogId,
-        envelope: Option<Envelope>,
-        versions: RangeInclusive<u32>,
-    );
+    fn switch_version(&self, machine: &mut M, switch: Switch);
+    fn rehearse(&self, machine: &M, switch: Switch, twice: bool) -> Result<(), String>;
+    fn check_timers(&self, machine: &M) -> Result<(), String>;
     fn reset_clock(&self, machine: &mut M, entry: LogId, envelope: Envelope);
-    fn configure(&self, machine: &mut M, formats: Formats, version: u32);
+    fn report_gap(&self, machine: &M);
+    fn configure(&self, machine: &mut M, formats: Formats, version: u32, confirms: bool);
     fn export(&self, machine: &M) -> Result<Bytes, CodecError>;
     fn has_arbitrary_hash(&self, machine: &M) -> bool;
 }
@@ -93,22 +137,28 @@ impl<S: Replicate> AnyAdapter<S::Machine> for PhantomData<fn(S)> {
         S::PrivateAdapter::VERSION
     }
 
-    fn switch_version(
-        &self,
-        machine: &mut S::Machine,
-        entry: LogId,
-        envelope: Option<Envelope>,
-        versions: RangeInclusive<u32>,
-    ) {
-        S::PrivateAdapter::switch_version(machine, entry, envelope, versions);
+    fn switch_version(&self, machine: &mut S::Machine, switch: Switch) {
+        S::PrivateAdapter::switch_version(machine, switch);
+    }
+
+    fn rehearse(&self, machine: &S::Machine, switch: Switch, twice: bool) -> Result<(), String> {
+        S::PrivateAdapter::rehearse(machine, switch, twice)
+    }
+
+    fn check_timers(&self, machine: &S::Machine) -> Result<(), String> {
+        S::PrivateAdapter::check_timers(machine)
     }
 
     fn reset_clock(&self, machine: &mut S::Machine, entry: LogId, envelope: Envelope) {
         S::PrivateAdapter::reset_clock(machine, entry, envelope);
     }
 
-    fn configure(&self, machine: &mut S::Machine, formats: Formats, version: u32) {
-        S::PrivateAdapter::configure(machine, formats, version);
+    fn report_gap(&self, machine: &S::Machine) {
+        S::PrivateAdapter::report_gap(machine);
+    }
+
+    fn configure(&self, machine: &mut S::Machine, formats: Formats, version: u32, confirms: bool) {
+        S::PrivateAdapter::configure(machine, formats, version, confirms);
     }
 
     fn export(&self, machine: &S::Machine) -> Result<Bytes, CodecError> {

@@ -4,38 +4,46 @@
 //! [`control`] entries, everything belongs to the sessions.
 
 mod checkpoint;
+mod confirming;
 mod control;
 mod erased;
 mod release;
 mod snapshot;
+mod switching;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_core::{
-    Entry, Frozen, Index, LogId, Membership, PendingCheckpoint, Source, StateError, StateMachine,
+    Entry, Frozen, Index, LogId, Membership, NodeId, PendingCheckpoint, Run, Source, StateError,
+    StateMachine,
     sessions::{self, Limits, Sessions},
 };
 use tokio::time::Instant;
 use tracing::error;
 
 use crate::{
+    confirm::{Count, Standing},
     env::RecordedHash,
     error::{Error, Stopped},
     format::{
         envelope::Envelope,
         markers::{CONTROL, MEMBERS},
+        names::Names,
     },
-    members::{MemberList, MembershipError, Receipt, Registry, Update},
-    state::{Monitor, Replicate},
+    members::{Change, Kind, MemberList, MembershipError, RaftMembers, Receipt, Registry, Update},
+    state::{Adapter as _, Monitor, Replicate},
 };
 use control::Recorded;
 use erased::AnyAdapter;
+use switching::Releases;
 
-pub(crate) use control::{Control, Due, InitialPiece};
+pub(crate) use confirming::Checks;
+pub(crate) use control::{Control, Due, EndHold, InitialPiece, Keep};
 pub(crate) use erased::{AnyReplica, DowncastReplica};
 pub(crate) use release::{MAX_APP_VERSION, PROTOCOL, Release};
+pub(crate) use switching::Announcement;
 
 /// Returns whether `payload` is a member update or a control entry. No command of the server starts like those.
 pub(crate) const fn is_own_entry(payload: &[u8]) -> bool {
@@ -44,6 +52,9 @@ pub(crate) const fn is_own_entry(payload: &[u8]) -> bool {
 
 /// Part of the format: replicas that started with different limits would diverge.
 const LIMITS: Limits = Limits { sessions: 4096, outstanding: 4096, reply_bytes: 16 << 20, idle: None };
+
+/// About what the store needs for an entry, besides its payload.
+const ENTRY_OVERHEAD: usize = 64;
 
 /// **Advanced.** The state machine that a [`Node`](crate::Node) runs: `M`, with client sessions and the member list.
 #[derive(Debug)]
@@ -54,12 +65,17 @@ pub struct Replica<M> {
     recorded: Option<Recorded>,
     /// The part of the initial state that has been applied.
     pieces: Vec<u8>,
+    /// `None` before the gate.
+    count: Option<Count>,
+    releases: Releases,
 
     // The remaining fields are not replicated.
     adapter: Box<dyn AnyAdapter<M>>,
+    names: Names,
     monitor: Arc<Monitor>,
-    /// What the replay must reproduce.
-    expected: Option<Expected>,
+    checks: Checks,
+    /// What the replay must reproduce, according to the node file.
+    expected: Option<RecordedHash>,
     /// The last command or membership, or `None` if none has followed the snapshot.
     last: Option<LogId>,
     /// The last entry that asked for a comparison.
@@ -71,13 +87,12 @@ pub struct Replica<M> {
     restored_from: Option<u64>,
     /// How many checkpoints have waited for the replay to be verified.
     postponed: u8,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Expected {
-    hash: RecordedHash,
-    /// Whether another hash stops the replica.
-    enforce: bool,
+    /// The latest confirmation that the entries at hand show.
+    known_confirmation: u64,
+    /// The size of the commands since the oldest open comparison.
+    unconfirmed_bytes: u64,
+    /// The application's state is no longer maintained, and must be replaced by a snapshot.
+    has_given_up: bool,
 }
 
 /// **Advanced.** The reply of a [`Replica`].
@@ -88,7 +103,16 @@ pub enum ReplicaReply {
     Session(sessions::Reply),
     /// The reply to a member update.
     Members(Result<Receipt, MembershipError>),
+    /// The session command was not applied, because the cluster is paused for a moment. Repeat it.
+    Held,
+    /// The session command was applied, but this replica's state is not the confirmed one. Repeat it, and the next
+    /// leader replies.
+    Withheld,
 }
+
+/// The encodings of the replies that ask for a retry.
+const HELD: &[u8] = &[CONTROL, 1];
+const WITHHELD: &[u8] = &[CONTROL, 2];
 
 #[derive(prost::Message)]
 struct MembersReply {
@@ -102,13 +126,20 @@ struct MembersReply {
 
 impl<M: StateMachine> Replica<M> {
     pub(crate) fn new<S: Replicate<Machine = M>>(machine: M, monitor: Arc<Monitor>) -> Result<Self, Error> {
+        // An earlier replica of this start may have tried a backup.
+        *monitor.standing() = Standing::default();
+
         let mut replica = Self {
             members: MemberList::new(),
             sessions: Sessions::new(machine, LIMITS).map_err(|error| Error::Config(error.to_string()))?,
             recorded: None,
             pieces: Vec::new(),
+            count: None,
+            releases: Releases::default(),
             adapter: erased::adapter_of::<S>(),
+            names: S::PrivateAdapter::names(),
             monitor,
+            checks: Checks::DEFAULT,
             expected: None,
             last: None,
             compare_at: Index(0),
@@ -116,6 +147,9 @@ impl<M: StateMachine> Replica<M> {
             has_writes: false,
             restored_from: None,
             postponed: 0,
+            known_confirmation: 0,
+            unconfirmed_bytes: 0,
+            has_given_up: false,
         };
         replica.resume().map_err(|error| match error.downcast::<Stopped>() {
             Ok(stopped) => Error::Stopped(*stopped),
@@ -125,10 +159,11 @@ impl<M: StateMachine> Replica<M> {
         Ok(replica)
     }
 
-    /// Makes the replica check its replay against the hash that the node's previous run has recorded.
-    pub(crate) fn expecting(mut self, hash: Option<RecordedHash>, enforce: bool) -> Self {
-        let hash = hash.filter(|hash| hash.index > self.applied().index.0);
-        self.expected = hash.map(|hash| Expected { hash, enforce });
+    /// Sets the node's checks, and the hash that its previous run has recorded for the replay.
+    pub(crate) fn with_checks(mut self, checks: Checks, hash: Option<RecordedHash>) -> Self {
+        self.checks = checks;
+        self.monitor.is_withdrawn.set(checks.enforces && self.monitor.standing().departure.is_some());
+        self.expected = hash.filter(|hash| hash.index > self.applied().index.0);
         self.monitor.set_replaying(self.expected.is_some());
         self
     }
@@ -174,7 +209,10 @@ impl<M: StateMachine> Replica<M> {
     /// Passes on what follows from the member list and the version, as of `index`.
     fn publish(&mut self, index: Index) {
         self.monitor.publish(index, self.version(), self.all_run_this_protocol());
-        self.adapter.configure(self.sessions.machine_mut(), self.monitor.formats(), self.monitor.version());
+
+        let machine = self.sessions.machine_mut();
+        self.adapter.configure(machine, self.monitor.formats(), self.monitor.version(), self.count.is_some());
+        self.publish_count();
     }
 
     /// Finishes the entry `id`.
@@ -183,16 +221,18 @@ impl<M: StateMachine> Replica<M> {
         if !self.pieces.is_empty() && !self.takes_initial_state() {
             self.pieces = Vec::new();
         }
-        let Some(expected) = self.expected.take_if(|expected| expected.hash.index <= id.index.0) else {
+        let Some(expected) = self.expected.take_if(|expected| expected.index <= id.index.0) else {
             return;
         };
-        let RecordedHash { index, term, hash } = expected.hash;
+        let RecordedHash { index, term, hash } = expected;
         // Otherwise a snapshot has skipped the entry, or the store is an older copy that never had it.
         let is_the_entry = (index, term) == (id.index.0, id.term.0) && self.monitor.is_replaying();
         let differs = || self.machine().state_hash().is_some_and(|ours| ours != hash);
         if is_the_entry && self.apply_error().is_none() && differs() && !self.has_arbitrary_hash() {
             let changed = Stopped::StateChanged { index: Some(id.index) };
-            if expected.enforce {
+            // The hash may be that of a corrupt state. The comparison with the other members then decides.
+            let asks_peers = self.checks.adopts && self.members.members.len() > 1;
+            if self.checks.enforces && !asks_peers {
                 return self.monitor.fail(changed);
             }
             error!("{changed}");
@@ -212,11 +252,58 @@ impl<M: StateMachine> Replica<M> {
     }
 
     fn update(&mut self, entry: &Entry, update: &[u8]) -> Result<Receipt, MembershipError> {
-        let update = Update::decode(update).map_err(|error| MembershipError::Invalid(error.to_string()))?;
+        let mut update =
+            Update::decode(update).map_err(|error| MembershipError::Invalid(error.to_string()))?;
         if update.term != 0 && update.term != entry.id.term.0 {
             return Err(MembershipError::Invalid(format!("the leader of term {} was deposed", update.term)));
         }
-        self.members.apply(&update)
+
+        // Raft would promote the node as soon as it has the log, whatever it has computed from that.
+        if let Some(Change::Request(request)) = &mut update.change
+            && request.kind() == Kind::Add
+            && self.count.is_some()
+        {
+            request.set_kind(Kind::Join);
+        }
+
+        let former_cluster = self.members.cluster;
+        let receipt = self.members.apply(&update)?;
+
+        // The state was restored or recovered into a new cluster, whose members have confirmed nothing yet.
+        if let Some(Change::Initialize(members)) = &update.change
+            && self.members.cluster != former_cluster
+            && self.count.is_some()
+        {
+            self.releases.retain(|_| false);
+            self.publish_variants();
+            self.begin_confirming(entry.id.index, members);
+        }
+        Ok(receipt)
+    }
+
+    /// Applies an entry that belongs to the sessions.
+    fn apply_session(&mut self, entry: &Entry) -> ReplicaReply {
+        self.has_writes = self.has_writes || self.is_write(entry);
+        if self.has_given_up {
+            return ReplicaReply::Withheld;
+        }
+
+        let idle_ticks = self.monitor.stopwatch.idle_ticks();
+        let reply = self.sessions.apply(entry);
+        let is_idle = matches!(reply, sessions::Reply::Registered { .. })
+            || self.monitor.stopwatch.idle_ticks() > idle_ticks;
+        if !is_idle {
+            self.changed(entry.id.index, entry.payload.len() + ENTRY_OVERHEAD);
+        }
+        self.give_up_after_error(entry.id.index);
+
+        if self.monitor.is_withdrawn.get() { ReplicaReply::Withheld } else { ReplicaReply::Session(reply) }
+    }
+
+    /// Returns whether a hold keeps this entry from being applied.
+    fn is_held(&self, entry: &Entry) -> bool {
+        let is_command = || matches!(entry.payload.clone().try_into(), Ok(sessions::Command::Apply { .. }));
+        self.current_hold().is_some() && is_command()
     }
 }
 
@@ -229,13 +316,14 @@ impl<M: StateMachine> StateMachine for Replica<M> {
             let result = self.update(entry, update);
             self.publish(entry.id.index);
             ReplicaReply::Members(result)
+        } else if self.is_held(entry) {
+            ReplicaReply::Held
         } else if let Some((envelope, message)) = self.control_in(entry) {
-            self.apply_control(entry, envelope, message);
+            self.apply_control(entry, envelope, &message);
             self.publish(entry.id.index);
             ReplicaReply::Session(sessions::Reply::Applied(Bytes::new()))
         } else {
-            self.has_writes = self.has_writes || self.is_write(entry);
-            ReplicaReply::Session(self.sessions.apply(entry))
+            self.apply_session(entry)
         };
         self.applied_entry(entry.id);
         reply
@@ -243,16 +331,28 @@ impl<M: StateMachine> StateMachine for Replica<M> {
 
     fn apply_error(&self) -> Option<StateError> {
         let fault = self.monitor.fault().map(|fault| fault.clone().into());
-        fault.or_else(|| self.error.as_deref().map(StateError::from)).or_else(|| self.sessions.apply_error())
+        let of_sessions = || self.sessions.apply_error().filter(|_| !self.has_given_up);
+        fault.or_else(|| self.error.as_deref().map(StateError::from)).or_else(of_sessions)
     }
 
     fn is_brief(&self, entry: &Entry) -> bool {
         !self.monitor.is_replaying() && self.sessions.is_brief(entry) && self.control_in(entry).is_none()
     }
 
+    fn look_ahead(&mut self, entries: &[Run]) {
+        self.skip_comparisons_in(entries);
+    }
+
     fn membership(&mut self, id: LogId, membership: &Membership) {
         self.members.follow(id.index, membership);
         self.sessions.membership(id, membership);
+        if !self.is_typed() {
+            self.changed(id.index, 0);
+        }
+
+        self.follow_members(id.index, &RaftMembers::of(id.index, membership));
+        self.releases.retain(|node| membership.contains(NodeId(node)));
+        self.publish_variants();
         self.publish(id.index);
         self.applied_entry(id);
     }
@@ -278,7 +378,7 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     }
 
     fn flush(&mut self) -> Result<(), StateError> {
-        self.sessions.flush()
+        if self.has_given_up { Ok(()) } else { self.sessions.flush() }
     }
 
     fn is_tidy(&self) -> bool {
@@ -290,7 +390,7 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        let state = self.record_hash()?;
+        let state = if self.count.is_some() { self.current_hash()?.contents } else { self.record_hash()? };
         let members = u64::from(crc32c::crc32c(&self.members.encode_to_vec()));
         if self.all_run_this_protocol() {
             Some(state ^ members ^ (u64::from(self.version()) << 32))
@@ -315,6 +415,7 @@ impl<M: StateMachine> StateMachine for Replica<M> {
                 self.monitor.fail(reason.clone());
             }
         })?;
+        self.trust_snapshot();
         self.restored_from = Some(self.members.cluster);
         let before = self.last.take().map_or(Index(0), |last| last.index);
         self.publish(before.plus(1));
@@ -354,6 +455,10 @@ impl<M: StateMachine> Registry for Replica<M> {
         is_settled && self.all_run_this_protocol()
     }
 
+    fn may_vote(&self, id: u64) -> bool {
+        self.count.as_ref().is_none_or(|count| !count.unproven.contains_key(&id))
+    }
+
     fn member_list(&self) -> &MemberList {
         &self.members
     }
@@ -365,7 +470,7 @@ impl<M: StateMachine> Registry for Replica<M> {
     fn result(reply: ReplicaReply) -> Result<Receipt, MembershipError> {
         match reply {
             ReplicaReply::Members(result) => result,
-            ReplicaReply::Session(reply) => {
+            ReplicaReply::Session(_) | ReplicaReply::Held | ReplicaReply::Withheld => {
                 Err(MembershipError::Invalid(format!("unexpected reply {reply:?}")))
             }
         }
@@ -380,6 +485,8 @@ impl From<ReplicaReply> for Bytes {
     fn from(reply: ReplicaReply) -> Self {
         match reply {
             ReplicaReply::Session(reply) => reply.into(),
+            ReplicaReply::Held => Self::from_static(HELD),
+            ReplicaReply::Withheld => Self::from_static(WITHHELD),
             ReplicaReply::Members(Ok(receipt)) => {
                 tagged(MEMBERS, &MembersReply { receipt: Some(receipt), ..MembersReply::default() })
             }
@@ -395,7 +502,12 @@ impl TryFrom<Bytes> for ReplicaReply {
     type Error = StateError;
 
     fn try_from(bytes: Bytes) -> Result<Self, StateError> {
-        let Some(reply) = bytes.strip_prefix(&[MEMBERS]) else { return Ok(Self::Session(bytes.try_into()?)) };
+        let reply = match &bytes[..] {
+            HELD => return Ok(Self::Held),
+            WITHHELD => return Ok(Self::Withheld),
+            [MEMBERS, reply @ ..] => reply,
+            _ => return Ok(Self::Session(bytes.try_into()?)),
+        };
         let MembersReply { receipt, code, detail } = MembersReply::decode(reply)?;
         Ok(Self::Members(receipt.ok_or_else(|| MembershipError::from_code(code, detail))))
     }

@@ -8,6 +8,9 @@ pub(crate) const PROTOCOL: u32 = 4;
 /// The first revision that can reset the clock.
 pub(super) const RESET_PROTOCOL: u32 = 4;
 
+/// The first revision that confirms states in the log.
+pub(super) const CONFIRM_PROTOCOL: u32 = 4;
+
 /// The highest [`App::VERSION`](crate::App::VERSION) that fits into a member's record.
 pub(crate) const MAX_APP_VERSION: u32 = 1 << 24;
 

@@ -1,20 +1,45 @@
 //! The snapshot of a [`Replica`]: [`SNAPSHOT_MAGIC`], a version byte, the member list, from version 2 a [`Recorded`],
-//! and the snapshot of the sessions. Each message is preceded by its length as 4 little-endian bytes.
+//! from version 3 a [`Gated`], and the snapshot of the sessions. Each message is preceded by its length as 4 little-endian bytes.
 //!
 //! Version 1 is written while nothing is recorded, which is so for as long as a member runs the first release of this
-//! crate. Version 3 has the layout of version 2, and keeps 0.1.2 from ignoring [`Recorded::protocol`].
+//! crate. Version 3 is written once [`Recorded::protocol`] is set, which 0.1.2 would ignore.
 
 use prost::Message;
 use quorate_core::{Frozen, Sink, SnapshotInfo, Source, StateError, StateMachine};
 
-use super::{PROTOCOL, Replica, control::Recorded};
-use crate::{error::Stopped, format::markers::SNAPSHOT_MAGIC, members::MemberList};
+use super::{PROTOCOL, Replica, control::Recorded, switching::Releases};
+use crate::{confirm::Count, error::Stopped, format::markers::SNAPSHOT_MAGIC, members::MemberList};
 
 /// Bounds the allocation for a message of a damaged snapshot.
 const MAX_MESSAGE_BYTES: u32 = 16 << 20;
 
+/// The replicated state of a replica, apart from its sessions.
+pub(super) struct Head {
+    members: MemberList,
+    recorded: Option<Recorded>,
+    gated: Gated,
+}
+
+/// What exists only after the gate of decision 51.
+#[derive(Clone, prost::Message)]
+struct Gated {
+    #[prost(message, optional, tag = "1")]
+    count: Option<Count>,
+    #[prost(message, required, tag = "2")]
+    releases: Releases,
+}
+
 impl<M: StateMachine> Replica<M> {
+    pub(super) fn head(&self) -> Head {
+        let gated = Gated { count: self.stored_count(), releases: self.releases.clone() };
+        Head { members: self.members.clone(), recorded: self.recorded, gated }
+    }
+
     pub(super) fn freeze_all(&self) -> Option<Box<dyn Frozen>> {
+        if self.has_given_up {
+            return Some(Box::new(Postponed("the state is about to be replaced")));
+        }
+
         let sessions = self.sessions.freeze()?;
         if self.is_unverified() {
             return Some(Box::new(Postponed("the replay of the log has not been verified yet")));
@@ -22,7 +47,7 @@ impl<M: StateMachine> Replica<M> {
         if !self.pieces.is_empty() {
             return Some(Box::new(Postponed("the initial state is still being replicated")));
         }
-        Some(Box::new(FrozenReplica { members: self.members.clone(), recorded: self.recorded, sessions }))
+        Some(Box::new(FrozenReplica { head: self.head(), sessions }))
     }
 
     pub(super) fn restore_all(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
@@ -53,15 +78,25 @@ impl<M: StateMachine> Replica<M> {
             1 => None,
             _ => Some(read_message(state)?.ok_or("the snapshot's version record is damaged")?),
         };
+        let gated = match version {
+            1 | 2 => Gated::default(),
+            _ => read_message(state)?.ok_or("the snapshot's record of confirmations is damaged")?,
+        };
+        self.count = gated.count;
+        self.releases = gated.releases;
         self.pieces = Vec::new();
 
         if self.required_protocol() > PROTOCOL {
             return Err("the snapshot needs a newer release of quorate; upgrade this node".into());
         }
+        self.check_application()?;
         let (cluster, release) = (self.version(), self.release().app);
         if cluster > release {
             return Err(Stopped::Outdated { cluster, release }.into());
         }
+
+        self.monitor.set_changed_at(self.count.as_ref().map_or(0, |count| count.changed));
+        self.publish_variants();
         Ok(())
     }
 }
@@ -78,20 +113,25 @@ pub(super) fn read_message<T: Message + Default>(state: &mut dyn Source) -> Resu
     Ok(T::decode(&*bytes).ok().filter(|_| complete))
 }
 
-pub(super) fn write_head(
-    members: &MemberList,
-    recorded: Option<Recorded>,
-    out: &mut dyn Sink,
-) -> Result<(), StateError> {
-    let version = match recorded {
-        None => 1,
-        Some(Recorded { protocol: 0, .. }) => 2,
-        Some(_) => 3,
-    };
-    out.put(SNAPSHOT_MAGIC)?;
-    out.put(&[version])?;
-    write_message(members, out)?;
-    recorded.map_or(Ok(()), |recorded| write_message(&recorded, out))
+impl Head {
+    pub(super) fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
+        let version = match self.recorded {
+            None => 1,
+            Some(Recorded { protocol: 0, .. }) => 2,
+            Some(_) => 3,
+        };
+        out.put(SNAPSHOT_MAGIC)?;
+        out.put(&[version])?;
+        write_message(&self.members, out)?;
+
+        if let Some(recorded) = &self.recorded {
+            write_message(recorded, out)?;
+        }
+        if version >= 3 {
+            write_message(&self.gated, out)?;
+        }
+        Ok(())
+    }
 }
 
 pub(super) fn write_message(message: &impl Message, out: &mut dyn Sink) -> Result<(), StateError> {
@@ -101,14 +141,13 @@ pub(super) fn write_message(message: &impl Message, out: &mut dyn Sink) -> Resul
 }
 
 struct FrozenReplica {
-    members: MemberList,
-    recorded: Option<Recorded>,
+    head: Head,
     sessions: Box<dyn Frozen>,
 }
 
 impl Frozen for FrozenReplica {
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        write_head(&self.members, self.recorded, out)?;
+        self.head.write(out)?;
         self.sessions.write(out)
     }
 }

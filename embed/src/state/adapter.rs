@@ -3,13 +3,17 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use quorate_core::LogId;
+use quorate_core::{Index, LogId};
 use quorate_runtime_tokio::BoxFuture;
 
 use super::{Context, Replicate};
 use crate::{
-    error::Result,
-    format::{CodecError, Formats, envelope::Envelope},
+    error::{Error, Result},
+    format::{
+        CodecError, Formats,
+        envelope::Envelope,
+        names::{Names, Variant},
+    },
 };
 
 /// What differs between a state [in memory](super::memory), a state [on disk](super::disk) and a
@@ -29,6 +33,15 @@ pub trait Adapter<S: Replicate> {
     fn encode(command: S::Command, formats: Formats) -> Result<Bytes>;
 
     fn decode(reply: Bytes) -> Result<S::Reply>;
+
+    /// Returns the names in this release's commands and state.
+    fn names() -> Names {
+        Names::default()
+    }
+
+    fn has_variant(_command: &S::Command, _variant: &Variant) -> bool {
+        false
+    }
 
     /// Runs `read` on the current state, at once or on another thread.
     fn begin_read<R: Send + 'static>(
@@ -54,19 +67,25 @@ pub trait Adapter<S: Replicate> {
 
     // For the replica's own entries. The defaults suit a state machine that has no versions and no clock.
 
-    /// Migrates to each of `versions`, in the log entry `entry`.
-    fn switch_version(
-        _machine: &mut S::Machine,
-        _entry: LogId,
-        _envelope: Option<Envelope>,
-        _versions: RangeInclusive<u32>,
-    ) {
+    fn switch_version(_machine: &mut S::Machine, _switch: Switch) {}
+
+    /// Returns why `switch` would fail or lose data, without changing the state. With `twice`, it must also be repeatable.
+    fn rehearse(_machine: &S::Machine, _switch: Switch, _twice: bool) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Returns why a pending timer could not fire.
+    fn check_timers(_machine: &S::Machine) -> Result<(), String> {
+        Ok(())
     }
 
     fn reset_clock(_machine: &mut S::Machine, _entry: LogId, _envelope: Envelope) {}
 
-    /// Tells the machine the formats that it may write, and the state's version.
-    fn configure(_machine: &mut S::Machine, _formats: Formats, _version: u32) {}
+    /// Tells the subscribers that they have missed events.
+    fn report_gap(_machine: &S::Machine) {}
+
+    /// Tells the machine the formats that it may write, the state's version, and whether states are confirmed in the log.
+    fn configure(_machine: &mut S::Machine, _formats: Formats, _version: u32, _confirms: bool) {}
 
     /// Returns bytes from which a restore recreates the initial state, or none if every replica starts with the same.
     fn export(_machine: &S::Machine) -> Result<Bytes, CodecError> {
@@ -77,6 +96,16 @@ pub trait Adapter<S: Replicate> {
     fn has_arbitrary_hash(_machine: &S::Machine) -> bool {
         false
     }
+}
+
+/// A migration to each of `versions`, as if in the log entry `entry`.
+#[derive(Clone, Debug)]
+pub struct Switch {
+    pub(crate) entry: LogId,
+    pub(crate) envelope: Option<Envelope>,
+    pub(crate) versions: RangeInclusive<u32>,
+    /// The entry that really applies it, to which its events belong.
+    pub(crate) applied_at: Index,
 }
 
 /// What the steps of `S` change.
@@ -135,6 +164,8 @@ pub enum Failure {
 pub enum Reading<R> {
     Done(R),
     Running(BoxFuture<Result<R>>),
+    /// The replica's state is not the confirmed one.
+    Withdrawn,
 }
 
 impl<R> Reading<R> {
@@ -142,6 +173,9 @@ impl<R> Reading<R> {
         match self {
             Self::Done(value) => Ok(value),
             Self::Running(result) => result.await,
+            Self::Withdrawn => {
+                Err(Error::Unavailable("this node is repairing its state; use another one".into()))
+            }
         }
     }
 }

@@ -48,10 +48,15 @@ use crate::format::hash;
 /// Everything that `apply` reads must be serialized, because `#[serde(skip)]` fields are reset whenever the state is
 /// decoded.
 ///
-/// Replicas compare [hashes](App::state_hash) of their states at every start and about every 10 s. A node that
-/// differs from an agreeing majority stops with [`Stopped::Diverged`](crate::Stopped::Diverged). It can give wrong
-/// answers until that comparison, and pass its state to a peer in a snapshot. If no majority agrees, running nodes
-/// log an error and go on, and a starting node waits.
+/// About once a second, the replicas compare [hashes](App::state_hash) of their states. A state on which a majority agrees
+/// is *confirmed*, and nothing changes it later. Only a confirmed state becomes a snapshot or a backup.
+///
+/// | If | Then |
+/// | --- | --- |
+/// | A node's state is not the confirmed one | It saves its state as `diverged-at-INDEX.backup` in its directory, and serves nothing until it has fetched a peer's. If that happens again within ten minutes, it stops with [`Stopped::Diverged`](crate::Stopped::Diverged) |
+/// | No majority agrees | The state is *disputed*. No node is [ready](crate::Node::is_ready) until one does, or you call [`Node::keep_state`](crate::Node::keep_state) |
+///
+/// Until the next comparison, a node with a wrong state gives wrong answers.
 ///
 /// # Upgrades
 ///
@@ -145,25 +150,38 @@ use crate::format::hash;
 ///
 /// | When | What happens |
 /// | --- | --- |
-/// | A member still runs version 1, or has never started | The state stays at version 1, and `Close` fails with [`Error::NeedsVersion`](crate::Error::NeedsVersion). Any node can be rolled back |
-/// | The last member starts with version 2, or was removed 10 s ago | One log entry makes every replica call `migrate(2)` |
-/// | From then on | A release with version 1 cannot start ([`Stopped::Outdated`](crate::Stopped::Outdated)) or join |
+/// | A node starts with version 2 | It rehearses `migrate` on a copy of the state. If that fails or is not repeatable, its [status](crate::Status::problem) says why, and the cluster stays at version 1 |
+/// | A member still runs version 1, or has never started | `Close` fails with [`Error::NeedsVersion`](crate::Error::NeedsVersion). Any node can be rolled back |
+/// | The last member starts with version 2, or was removed 10 s ago | That node or the leader writes `before-version-2.backup` in its directory. Commands then wait while it rehearses again, and every replica calls `migrate(2)` at the same entry. The log is compacted. To choose the moment, use [`switch_manually`](crate::Builder::switch_manually) |
+/// | From then on | A release with version 1 cannot start ([`Stopped::Outdated`](crate::Stopped::Outdated)) or join. The next one can drop the old commands and behaviour |
 ///
 /// A new cluster also begins at version 1 and runs every migration at once, so it ends up like an upgraded one.
 ///
-/// - Data is stored with field and variant names. You can reorder them, but rename one only with
-///   `#[serde(rename)]`.
+/// - Data is stored with field and variant names. Rename one only with `#[serde(rename)]`.
 /// - A new field of the state needs `#[serde(default)]`, and must be zero, `false`, `None` or empty until `migrate`
 ///   has run. To remove a field, empty it in `migrate`.
-/// - A command that uses a new variant or field needs [`required_version`](App::required_version). Without it, **all
-///   older nodes stop** at an unknown variant until they are upgraded, and diverge at an unknown field.
-/// - Keep the old behaviour and commands for as long as a log may hold entries from before the switch.
+/// - A command needs [`required_version`](App::required_version) if it uses a new field, a wider type, or a new variant
+///   of an enum with `#[serde(tag)]` or `#[serde(untagged)]`.
 ///
-/// **A forgotten version is caught.** A node records its state's hash about once a second, in snapshots and at
-/// [`shutdown`](crate::Node::shutdown). If a start computes another one, it fails with
-/// [`Stopped::StateChanged`](crate::Stopped::StateChanged), and the previous release still works. This covers the
-/// commands between the last snapshot and the last hash. A change that only other commands reveal is found when the
-/// nodes compare their states, about ten seconds later; the minority then stops, whichever release it runs.
+/// The library keeps the other rules. Any other new variant is refused until all members have it, and a pending switch
+/// is done. A release does not start if
+/// it replays the log to another state, cannot read the state or a pending timer, or is another application.
+///
+/// # Rolling back
+///
+/// Before the switch, start the previous release again, one node at a time. After it, only a
+/// [restore](crate::Builder::restore) of the backup goes back. If several nodes have one, take the newest.
+///
+/// A release may change `apply` without a version in a way that no replay reveals. While it is a minority, its nodes stop.
+/// Once it is a majority, its results are confirmed and stay, so the previous release fails with
+/// [`Stopped::StateChanged`](crate::Stopped::StateChanged). To go on from those results:
+///
+/// 1. If you can, pause the commands that the releases apply differently. Otherwise those of about a second may get the
+///    other release's result, whenever the majority or the leader changes.
+/// 2. If no node runs the bad release any more, start one with it. Only it can compute the confirmed state.
+/// 3. Restart one node after another with the previous release and
+///    [`adopt_confirmed_state`](crate::Builder::adopt_confirmed_state). The last bad node may stop by itself.
+/// 4. Turn that option off, and correct the data with a command.
 ///
 /// # Encoding
 ///
@@ -211,7 +229,8 @@ pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 
     /// Changes the state from version `version - 1` to `version`. Every replica calls it once for each version from
-    /// 2 on, between the same two commands. It must be deterministic, like `apply`. Does nothing by default.
+    /// 2 on, between the same two commands, and nodes rehearse it on copies of the state. It must be deterministic, like
+    /// `apply`. Does nothing by default.
     fn migrate(&mut self, version: u32) {
         let _ = version;
     }
@@ -223,14 +242,14 @@ pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {
         1
     }
 
-    /// Returns a hash that is recorded and compared to detect a changed state, or `None` to skip those checks. Like
+    /// Returns the hash by which states are [confirmed](App#determinism), or `None` to accept any state. Like
     /// `apply`, it must not change before a migration.
     ///
     /// The default hashes the serialized state, with the same result on every platform and Rust release.
     ///
     /// - Order counts in tuples, arrays, slices, `Vec`, `VecDeque` and `LinkedList`. It is ignored in maps,
     ///   sets and all other collections. If you convert a `HashMap` to a `Vec` for serialization, sort it: a node
-    ///   that finds its own hash arbitrary logs that, and never stops because of it.
+    ///   that finds its own hash arbitrary logs that, and accepts any state.
     /// - A struct field that is zero, `false`, `None`, empty, or a struct or tuple of such values is ignored.
     ///   Adding one therefore keeps the hash. Put a field with any other default, such as an enum variant, in an
     ///   `Option`.

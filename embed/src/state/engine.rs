@@ -106,6 +106,12 @@ pub trait Engine: Sized + Send + 'static {
     /// If the data cannot be read, or the database fails.
     fn import(&mut self, from: &mut dyn BufRead) -> Result<(), StateError>;
 
+    /// Returns a copy on which a migration can be tried. It gets no checkpoint, and is then dropped.
+    #[doc(hidden)]
+    fn scratch(&self) -> Option<Self> {
+        None
+    }
+
     /// Runs a read, and returns the error that has made its result invalid, if any.
     #[doc(hidden)]
     fn run_read<R>(view: &Self::View, read: impl FnOnce(&Self::View) -> R) -> Result<R, StateError> {

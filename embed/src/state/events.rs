@@ -42,7 +42,7 @@ pub enum Gap {
     /// The subscriber fell behind by more than [`Builder::event_buffer`](crate::Builder::event_buffer).
     #[error("events were missed, because the subscriber was too slow; read the state again")]
     Lagged,
-    /// The node fell behind its cluster, and received a snapshot in place of the commands.
+    /// The node fell behind its cluster and received a snapshot in place of the commands, or its state was in doubt.
     #[error("events may have been missed, because the node has restored a snapshot; read the state again")]
     Snapshot,
 }

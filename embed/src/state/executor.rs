@@ -1,13 +1,13 @@
 //! Applies log entries to a typed state, whether that is in memory or on disk.
 
-use std::{mem, ops::RangeInclusive};
+use std::mem;
 
 use bytes::Bytes;
-use quorate_core::{Entry, LogId};
+use quorate_core::{Entry, Index, LogId};
 
 use super::{
     Typed,
-    adapter::Target,
+    adapter::{Switch, Target},
     context::Context,
     events::Gap,
     run::Run,
@@ -52,20 +52,16 @@ impl Executor {
             return Bytes::from_static(DEPOSED);
         }
         let is_tick = envelope.is_some() && contents.is_empty();
-        self.run::<S, _>(state, entry.id, envelope, |run| {
+        self.run::<S, _>(state, entry.id, entry.id.index, envelope, |run| {
             if is_tick { Bytes::new() } else { run_commands(run, contents, is_heard) }
         })
     }
 
-    /// Migrates to each of `versions`, in the log entry `entry`.
-    pub(crate) fn migrate<S: Typed>(
-        &mut self,
-        state: &mut Target<S>,
-        entry: LogId,
-        envelope: Option<Envelope>,
-        versions: RangeInclusive<u32>,
-    ) {
-        self.run::<S, _>(state, entry, envelope, |run| versions.for_each(|version| run.migrate(version)));
+    pub(crate) fn migrate<S: Typed>(&mut self, state: &mut Target<S>, switch: Switch) {
+        let Switch { entry, envelope, versions, applied_at } = switch;
+        self.run::<S, _>(state, entry, applied_at, envelope, |run| {
+            versions.for_each(|version| run.migrate(version));
+        });
     }
 
     pub(crate) fn reset_clock<S: Typed>(&mut self, entry: LogId, envelope: Envelope) {
@@ -78,8 +74,15 @@ impl Executor {
     /// Takes the timeline of a snapshot or a checkpoint, and tells the node.
     pub(crate) fn restore<S: Typed>(&mut self, timeline: Timeline) {
         self.timeline = timeline;
+        self.error = None;
         if let Some(sinks) = self.sinks.get::<S>() {
             sinks.monitor.stopwatch.follow(&self.timeline, false);
+        }
+        self.report_gap::<S>();
+    }
+
+    pub(crate) fn report_gap<S: Typed>(&self) {
+        if let Some(sinks) = self.sinks.get::<S>() {
             let _no_subscribers = sinks.events.send(Err(Gap::Snapshot));
         }
     }
@@ -89,6 +92,7 @@ impl Executor {
         &mut self,
         state: &mut Target<S>,
         entry: LogId,
+        applied_at: Index,
         envelope: Option<Envelope>,
         steps: impl FnOnce(&mut Run<'_, S>) -> T,
     ) -> T {
@@ -96,7 +100,7 @@ impl Executor {
         let seed = envelope.map_or(0, |envelope| envelope.seed);
         let cx = Context::new(timeline, entry, seed, self.version);
         let sinks = self.sinks.get();
-        let mut run = Run { entry, steps: 0, state, cx, error: &mut self.error, sinks };
+        let mut run = Run { entry, applied_at, steps: 0, state, cx, error: &mut self.error, sinks };
         if let Some(envelope) = envelope {
             run.cx.timeline.advance(entry, envelope);
             run.fire_timers();

@@ -6,6 +6,7 @@
 //! | `replicate`, `adapter` | What all kinds of state have in common: for callers, and for this crate |
 //! | `memory`, `disk`, `plain` | The state machine and the adapter of each kind |
 //! | `executor`, `run` | Apply one log entry: its timers, and then its commands or migrations |
+//! | `rehearsal` | Tries a migration on a copy of the state |
 //! | `context`, `timeline`, `clock`, `timers` | The time, random numbers and timers that a command sees |
 //! | `sinks`, `events`, `monitor`, `stopwatch` | What a state tells its node. None of it is replicated |
 
@@ -20,6 +21,7 @@ mod executor;
 mod memory;
 mod monitor;
 mod plain;
+mod rehearsal;
 mod replicate;
 mod run;
 mod service;
@@ -28,7 +30,7 @@ mod stopwatch;
 mod timeline;
 mod timers;
 
-pub(crate) use adapter::{Adapter, Kind, Reading};
+pub(crate) use adapter::{Adapter, Kind, Reading, Switch};
 pub use app::App;
 #[cfg(test)]
 pub(crate) use app::Nothing;
@@ -37,7 +39,7 @@ pub use disk::DiskMachine;
 pub use engine::{Damaged, Engine, Export, OnDisk};
 pub use events::{Events, Gap};
 pub use memory::Machine;
-pub(crate) use monitor::Monitor;
+pub(crate) use monitor::{Flag, Monitor};
 pub use plain::Plain;
 pub use replicate::{Replicate, Typed};
 pub use service::Service;

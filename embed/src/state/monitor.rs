@@ -11,11 +11,16 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::Index;
-use tokio::sync::Notify;
+use quorate_core::{Index, NodeId};
+use tokio::sync::{Notify, futures::Notified};
 
 use super::stopwatch::Stopwatch;
-use crate::{env::RecordedHash, error::Stopped, format::Formats};
+use crate::{
+    confirm::Standing,
+    env::RecordedHash,
+    error::Stopped,
+    format::{Formats, hash::StateHash, names::Variant},
+};
 
 #[derive(Debug, Default)]
 pub(crate) struct Monitor {
@@ -30,6 +35,38 @@ pub(crate) struct Monitor {
     /// Notified after a fault that the apply thread may not have seen.
     pub(crate) must_stop: Notify,
     pub(crate) stopwatch: Stopwatch,
+
+    standing: Mutex<Standing>,
+    /// Notified after each change of the standing, or of what the members have announced.
+    standing_changed: Notify,
+    /// The node has applied everything that was committed before its start.
+    pub(crate) has_caught_up: Flag,
+    /// The last entry that may have changed the application's state.
+    changed_at: AtomicU64,
+    /// The variants that some member cannot decode, each with such a member, or with `None` for the release before a
+    /// pending switch.
+    unknown_variants: Mutex<Vec<(Option<NodeId>, Variant)>>,
+
+    // Every command or read needs one of these, so they do without a lock.
+    /// The replica has departed from the confirmed state, and must not show its own.
+    pub(crate) is_withdrawn: Flag,
+    pub(crate) is_held: Flag,
+    /// So much is unconfirmed that the log, which cannot be compacted, must not grow further.
+    pub(crate) is_full: Flag,
+    pub(crate) has_unknown_variants: Flag,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Flag(AtomicBool);
+
+impl Flag {
+    pub(crate) fn get(&self) -> bool {
+        self.0.load(Acquire)
+    }
+
+    pub(crate) fn set(&self, value: bool) {
+        self.0.store(value, Release);
+    }
 }
 
 /// The latest hash of the application's state.
@@ -39,6 +76,8 @@ pub(crate) struct Hashed {
     pub(crate) took: Duration,
     /// A majority has another state.
     pub(crate) is_wrong: bool,
+    /// The hash of the comparison at this index, until the runtime has asked for it too.
+    pub(crate) compared: Option<(Index, Option<StateHash>)>,
 }
 
 impl Monitor {
@@ -73,6 +112,54 @@ impl Monitor {
 
     pub(crate) fn hashed(&self) -> MutexGuard<'_, Hashed> {
         self.hashed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn standing(&self) -> MutexGuard<'_, Standing> {
+        self.standing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the standing, and wakes the tasks that wait for it.
+    pub(crate) fn update_standing(&self, update: impl FnOnce(&mut Standing)) {
+        update(&mut self.standing());
+        self.standing_changed.notify_waiters();
+    }
+
+    /// Completes at the next change of the standing after this call.
+    pub(crate) fn standing_changed(&self) -> Notified<'_> {
+        self.standing_changed.notified()
+    }
+
+    /// Waits until `find` returns something for the standing.
+    pub(crate) async fn until<T>(&self, mut find: impl FnMut(&Standing) -> Option<T>) -> T {
+        loop {
+            let changed = self.standing_changed();
+            if let Some(found) = find(&self.standing()) {
+                return found;
+            }
+            changed.await;
+        }
+    }
+
+    /// Returns whether the cluster has passed the gate of decision 51.
+    pub(crate) fn confirms(&self) -> bool {
+        self.standing().count.is_some()
+    }
+
+    pub(crate) fn changed_at(&self) -> u64 {
+        self.changed_at.load(Acquire)
+    }
+
+    pub(crate) fn set_changed_at(&self, index: u64) {
+        self.changed_at.store(index, Release);
+    }
+
+    pub(crate) fn unknown_variants(&self) -> Vec<(Option<NodeId>, Variant)> {
+        self.unknown_variants.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_unknown_variants(&self, variants: Vec<(Option<NodeId>, Variant)>) {
+        self.has_unknown_variants.set(!variants.is_empty());
+        *self.unknown_variants.lock().unwrap_or_else(PoisonError::into_inner) = variants;
     }
 
     /// Keeps the replica from applying further entries. The first reason stands.

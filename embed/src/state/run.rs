@@ -1,6 +1,6 @@
 //! Applies the steps of one log entry: the timers that are due, and then its commands or migrations.
 
-use quorate_core::LogId;
+use quorate_core::{Index, LogId};
 use tracing::error;
 
 use super::{
@@ -9,7 +9,7 @@ use super::{
     context::Context,
     sinks::{Cause, Effect, Sinks},
 };
-use crate::format::codec;
+use crate::{error::ROLL_BACK, format::codec};
 
 /// The most timers that fire in one entry, so that commands and reads do not wait for a large backlog. Part of the
 /// format.
@@ -17,6 +17,8 @@ const TIMERS_PER_ENTRY: usize = 1000;
 
 pub(super) struct Run<'a, S: Typed> {
     pub(super) entry: LogId,
+    /// See [`Switch::applied_at`](super::Switch::applied_at).
+    pub(super) applied_at: Index,
     /// The number of steps so far.
     pub(super) steps: usize,
     pub(super) state: &'a mut Target<S>,
@@ -81,7 +83,8 @@ impl<S: Typed> Run<'_, S> {
         let decoded = codec::decode(command).map_err(|error| {
             *self.error = Some(format!(
                 "cannot decode the {kind} at index {}: {error}; upgrade this node to a release of the application \
-                 that understands the command, then restart it",
+                 that understands the command, then restart it. A renamed variant or field needs `#[serde(rename)]`. \
+                 {ROLL_BACK}",
                 self.entry.index
             ));
         });
@@ -121,8 +124,9 @@ impl<S: Typed> Run<'_, S> {
             };
             *self.error = S::PrivateAdapter::inspect(self.state, look).err();
         }
+        let sinks = self.sinks.filter(|sinks| !sinks.monitor.is_withdrawn.get());
         for event in self.cx.events.drain(..) {
-            let _no_subscribers = self.sinks.map(|sinks| sinks.events.send(Ok((self.entry.index, event))));
+            let _no_subscribers = sinks.map(|sinks| sinks.events.send(Ok((self.applied_at, event))));
         }
         failure
     }

@@ -77,6 +77,11 @@ impl Timeline {
         self.timers.remove(id)
     }
 
+    /// Returns the commands of all pending timers.
+    pub(super) fn commands(&self) -> impl Iterator<Item = &[u8]> {
+        self.timers.iter().map(|(_, command)| command)
+    }
+
     /// Returns the first `limit` timers that are due.
     pub(crate) fn due(&self, limit: usize) -> Vec<TimerId> {
         let ids = self.timers.iter().map(|(id, _)| id);

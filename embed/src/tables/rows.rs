@@ -136,6 +136,19 @@ impl<S: TableService> Engine for Rows<S> {
         Some(self.tx.copy())
     }
 
+    fn scratch(&self) -> Option<Self> {
+        Some(Self {
+            tx: self.tx.scratch(),
+            file: None,
+            written: Arc::default(),
+            sealed_bytes: 0,
+            pace: Pace::default(),
+            dir: self.dir.clone(),
+            cache_bytes: 0,
+            service: PhantomData,
+        })
+    }
+
     fn run_read<R>(view: &View, read: impl FnOnce(&View) -> R) -> Result<R, StateError> {
         view.guard(read)
     }

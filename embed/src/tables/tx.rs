@@ -78,6 +78,11 @@ impl Tx {
         tx
     }
 
+    /// Returns a transaction on the same rows, whose changes this one does not see.
+    pub(super) fn scratch(&self) -> Self {
+        Self { view: self.view.copy(), sealed: self.view.layers.len(), ..Self::default() }
+    }
+
     /// Runs a command, and undoes its writes unless it returns `Ok`.
     pub(super) fn run<T, E>(
         &mut self,

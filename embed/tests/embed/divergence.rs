@@ -4,14 +4,20 @@ use std::{
     cell::Cell,
     collections::HashMap,
     fs,
-    sync::atomic::{AtomicBool, Ordering::SeqCst},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     time::Duration,
 };
 
-use quorate::{App, Builder, Error, Node, Stopped, core::Index};
+use bytes::Bytes;
+use quorate::{
+    App, Builder, Error, Node, Stopped,
+    core::{Entry, Index, StateError, StateMachine},
+    testing::Cluster,
+};
 use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
 
-use crate::support::{Log, Site, until, within};
+use crate::support::{Log, Site, stop_all, until, within};
 
 /// Adds `STEP` for each command. A read can corrupt it, as faulty memory would.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
@@ -37,98 +43,342 @@ impl<const STEP: u64> App for Tally<STEP> {
     }
 }
 
-async fn start(site: &Site, configure: fn(Builder) -> Builder) -> Vec<Node<Tally>> {
-    let nodes = site.start_each(configure, |_| Tally::default()).await;
-    nodes[0].propose(()).await.unwrap();
-    nodes
+/// Starts three nodes, whose total is 1 and confirmed.
+async fn start(configure: fn(Builder) -> Builder) -> Cluster<Tally> {
+    let cluster = Cluster::start_with(3, move |builder, _| configure(builder).start(Tally::default()));
+    let cluster = cluster.await.unwrap();
+    cluster.node(0).propose(()).await.unwrap();
+    sleep(Duration::from_secs(3)).await;
+    cluster
 }
 
-async fn corrupt(node: &Node<Tally>) {
-    node.read(|tally| tally.0.set(1000)).await.unwrap();
+fn without_log(builder: Builder) -> Builder {
+    builder.config(|config| config.snapshots.keep_entries = 0)
 }
 
-async fn assert_diverged(node: &Node<Tally>) {
-    let stopped = within(node.stopped()).await;
-    assert!(matches!(stopped, Stopped::Diverged { node: id, .. } if id == node.id()), "{stopped}");
-    assert!(matches!(node.read_stale(|_| ()).await, Err(Error::Stopped(Stopped::Diverged { .. }))));
-    assert!(matches!(node.propose(()).await, Err(Error::Stopped(Stopped::Diverged { .. }))));
-    node.shutdown().await;
+async fn corrupt(node: &Node<Tally>, total: u64) {
+    node.read(move |tally| tally.0.set(total)).await.unwrap();
+}
+
+async fn total(node: &Node<Tally>) -> Option<u64> {
+    node.read(|tally| tally.0.get()).await.ok()
+}
+
+async fn until_total(node: &Node<Tally>, expected: u64) {
+    until(async || total(node).await == Some(expected) && node.is_ready().await).await;
 }
 
 fn last_index(node: &Node<Tally>) -> Index {
     node.raft().progress().borrow().last
 }
 
-#[tokio::test]
-async fn idle_cluster_detects_corruption_and_a_restart_heals_it() {
-    let site = Site::new(3);
-    let nodes = start(&site, |builder| builder).await;
-    let follower = nodes.iter().position(|node| node.leader() != Some(node.id())).unwrap();
-    let victim = &nodes[follower];
-    victim.read(|_| ()).await.unwrap();
-    until(async || victim.raft().agreement().borrow().confirmed == last_index(victim)).await;
-    let before = *victim.raft().progress().borrow();
+/// Gives each node another total, and waits until they have noticed.
+async fn start_dispute(cluster: &Cluster<Tally>) {
+    cluster.node(0).propose(()).await.unwrap();
+    for position in 0..3 {
+        corrupt(cluster.node(position), 100 + position as u64).await;
+    }
+    for position in 0..3 {
+        until(async || cluster.node(position).status().await.is_diverged).await;
+    }
+}
 
-    corrupt(victim).await;
-    assert_diverged(victim).await;
-    let after = *nodes[(follower + 1) % 3].raft().progress().borrow();
-    let elections = after.leadership.term.0 - before.leadership.term.0;
-    assert!(after.last <= before.last.plus(elections), "{before:?}, then {after:?}");
+#[tokio::test(start_paused = true)]
+async fn an_idle_cluster_writes_nothing() {
+    let cluster = start(|builder| builder).await;
+    let before = last_index(cluster.node(0));
+    sleep(Duration::from_secs(120)).await;
+    assert_eq!(last_index(cluster.node(0)), before);
+}
 
-    let restarted: Node<Tally> = within(site.builder(follower).start(Tally::default())).await.unwrap();
-    assert_eq!(restarted.read(|tally| tally.0.get()).await.unwrap(), 1);
+#[tokio::test(start_paused = true)]
+async fn an_idle_replica_repairs_itself_and_keeps_its_id() {
+    for (offset, with_snapshot) in [(0, false), (1, false), (1, true)] {
+        let mut cluster = start(|builder| builder).await;
+        let victim = (cluster.leader().await + offset) % 3;
+        let id = cluster.node(victim).id();
+        if with_snapshot {
+            cluster.node(victim).raft().snapshot().await.unwrap();
+        }
+
+        corrupt(cluster.node(victim), 1000).await;
+        until_total(cluster.node(victim), 1).await;
+        let mut files = fs::read_dir(cluster.dir(victim)).unwrap();
+        assert!(files.any(|file| file.unwrap().file_name().to_string_lossy().starts_with("diverged-at-")));
+
+        cluster.restart([victim]).await.unwrap();
+        assert_eq!((cluster.node(victim).id(), total(cluster.node(victim)).await), (id, Some(1)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_departs_again_stops_and_a_restart_heals_it() {
+    let mut cluster = start(|builder| builder).await;
+    let victim = cluster.node(2).clone();
+    corrupt(&victim, 1000).await;
+    until_total(&victim, 1).await;
+
+    corrupt(&victim, 1000).await;
+    let stopped = within(victim.stopped()).await;
+    assert!(matches!(stopped, Stopped::Diverged { node, .. } if node == victim.id()), "{stopped}");
+    assert!(matches!(victim.read_stale(|_| ()).await, Err(Error::Stopped(Stopped::Diverged { .. }))));
+    assert!(matches!(victim.propose(()).await, Err(Error::Stopped(Stopped::Diverged { .. }))));
+
+    cluster.restart([2]).await.unwrap();
+    assert_eq!(total(cluster.node(2)).await, Some(1));
 }
 
 #[tokio::test]
-async fn busy_cluster_detects_corruption_that_reached_a_snapshot() {
+async fn a_busy_replica_is_repaired_and_its_corruption_reaches_no_snapshot() {
     let site = Site::new(3);
-    let nodes =
-        start(&site, |builder| builder.config(|config| config.state_hash_every = Some(u64::MAX))).await;
+    let nodes = site.start_each(without_log, |_| Tally::<1>::default()).await;
     let done = AtomicBool::new(false);
     let load = async || {
+        let mut count = 0;
         while !done.load(SeqCst) {
             nodes[0].propose(()).await.unwrap();
+            count += 1;
         }
+        count
     };
     let fault = async {
-        // The corruption must not be found before the snapshot has it.
-        let (_, snapshot) =
-            tokio::join!(nodes[2].read_stale(|tally| tally.0.set(1 << 40)), nodes[2].raft().snapshot());
-        snapshot.unwrap();
-        assert_diverged(&nodes[2]).await;
+        nodes[0].propose(()).await.unwrap();
+        corrupt(&nodes[2], 1 << 40).await;
+        nodes[2].raft().snapshot().await.unwrap_err();
+        until(async || total(&nodes[2]).await.is_some_and(|total| total < 1 << 40)).await;
         done.store(true, SeqCst);
     };
-    tokio::join!(load(), load(), load(), fault);
+    let (first, second, ()) = tokio::join!(load(), load(), fault);
+    assert_eq!(total(&nodes[2]).await, Some(first + second + 1));
 
-    let error = within(site.builder(2).start(Tally::<1>::default())).await.unwrap_err();
-    assert!(matches!(error, Error::Stopped(Stopped::Diverged { .. })), "{error}");
-}
-
-#[tokio::test]
-async fn joining_node_with_a_different_apply_never_serves() {
-    let site = Site::new(3);
-    let nodes = start(&site, |builder| builder).await;
     nodes[2].shutdown().await;
-    fs::remove_dir_all(site.dir(2)).unwrap();
-    let error = within(site.builder(2).start(Tally::<2>::default())).await.unwrap_err();
-    assert!(matches!(error, Error::Stopped(Stopped::Diverged { .. })), "{error}");
-    assert_eq!(nodes[0].read(|tally| tally.0.get()).await.unwrap(), 1);
+    let restarted = within(site.builder(2).start(Tally::default())).await.unwrap();
+    assert_eq!(total(&restarted).await, Some(first + second + 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_majority_with_the_same_corruption_cannot_change_a_confirmed_state() {
+    let cluster = start(|builder| builder).await;
+    cluster.node(2).raft().snapshot().await.unwrap();
+    corrupt(cluster.node(0), 1000).await;
+    corrupt(cluster.node(1), 1000).await;
+    for position in 0..3 {
+        until_total(cluster.node(position), 1).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disputed_state_is_not_saved_and_gets_no_second_vote() {
+    let (mut cluster, log) = (start(without_log).await, Log::capture());
+    let wrong = cluster.leader().await;
+    let (right, absent) = ((wrong + 1) % 3, (wrong + 2) % 3);
+    cluster.stop(absent).await;
+    cluster.node(wrong).propose(()).await.unwrap();
+    corrupt(cluster.node(wrong), 1000).await;
+    until(async || log.contains("no majority agrees")).await;
+
+    for position in [wrong, right] {
+        let (node, file) = (cluster.node(position), cluster.dir(position).join("saved"));
+        assert!(!node.is_ready().await);
+        assert!(node.status().await.problem.unwrap().contains("keep_state"));
+        node.raft().snapshot().await.unwrap_err();
+        assert!(matches!(node.backup(&file).await, Err(Error::Unavailable(_))));
+        node.backup_unconfirmed(&file).await.unwrap();
+    }
+
+    cluster.restart([absent]).await.unwrap();
+    for position in 0..3 {
+        until_total(cluster.node(position), 2).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keep_state_ends_a_dispute_and_outlasts_a_restart() {
+    let mut cluster = start(|builder| builder).await;
+    let leader = cluster.leader().await;
+    start_dispute(&cluster).await;
+
+    let (kept, caller) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.node(caller).keep_state(cluster.node(kept).id()).await.unwrap();
+    for _ in 0..2 {
+        for position in 0..3 {
+            until_total(cluster.node(position), 100 + kept as u64).await;
+        }
+        cluster.restart(0..3).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keep_state_for_a_member_that_is_down_fails_and_commands_resume() {
+    let mut cluster = start(|builder| builder).await;
+    let absent = cluster.node(2).id();
+    cluster.stop(2).await;
+    cluster.leader().await;
+
+    let error = cluster.node(0).keep_state(absent).await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    assert!(matches!(cluster.node(0).keep_state(quorate::NodeId(9)).await, Err(Error::Membership(_))));
+    cluster.node(0).propose(()).await.unwrap();
+    assert_eq!(total(cluster.node(1)).await, Some(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dispute_refuses_commands_before_the_disk_fills() {
+    /// Each replica computes another state.
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Lottery(u64);
+
+    impl App for Lottery {
+        type Command = String;
+        type Reply = ();
+
+        fn apply(&mut self, _: String) {
+            static TICKETS: AtomicU64 = AtomicU64::new(1);
+            self.0 = TICKETS.fetch_add(1, SeqCst);
+        }
+    }
+
+    let start = |builder: Builder, _| builder.config(|config| config.snapshots.bytes = 1).start(Lottery(0));
+    let cluster = Cluster::start_with(3, start).await.unwrap();
+    let node = cluster.node(0);
+    node.propose(String::new()).await.unwrap();
+    until(async || node.status().await.is_diverged).await;
+
+    let propose = async || node.propose("x".repeat(1 << 20)).await;
+    until(async || propose().await.is_err_and(|error| error.to_string().contains("cannot be compacted")))
+        .await;
+    node.keep_state(node.id()).await.unwrap();
+    propose().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_starting_node_waits_while_no_majority_agrees() {
-    let (site, log) = (Site::new(3), Log::capture());
-    let nodes = start(&site, |builder| builder).await;
-    nodes[0].shutdown().await;
-    nodes[1].shutdown().await;
-    nodes[2].read_stale(|tally| tally.0.set(1000)).await.unwrap();
+async fn joining_nodes_with_another_apply_never_serve_or_vote() {
+    let site = Site::new(3);
+    let first = site.builder(0).peers([&site.addresses[0]]).start(Tally::<1>::default());
+    let first = within(first).await.unwrap();
+    first.propose(()).await.unwrap();
 
-    let first = tokio::spawn(site.builder(0).start(Tally::<1>::default()));
-    until(async || log.contains("no majority agrees")).await;
-    assert!(!first.is_finished());
-    let _second = within(site.builder(1).start(Tally::<1>::default())).await.unwrap();
-    within(first).await.unwrap().unwrap();
-    assert_diverged(&nodes[2]).await;
+    for joiner in [1, 2] {
+        let error = within(site.builder(joiner).start(Tally::<2>::default())).await.unwrap_err();
+        assert!(matches!(error, Error::Stopped(Stopped::Diverged { .. })), "{error}");
+        assert!(!error.to_string().contains("empty directory"), "{error}");
+    }
+    assert_eq!(first.members().await.unwrap().iter().filter(|member| member.is_voter).count(), 1);
+    assert_eq!(total(&first).await, Some(1));
+
+    let corrected = within(site.builder(2).start(Tally::default())).await.unwrap();
+    assert_eq!(total(&corrected).await, Some(1));
+}
+
+#[tokio::test]
+async fn a_confirmed_bad_release_is_rolled_back_with_the_step_that_the_error_names() {
+    for size in [1, 3] {
+        let site = Site::new(size);
+        let adopts = |builder: Builder| builder.adopt_confirmed_state(size == 1);
+        let bad = site.start_each(adopts, |_| Tally::<2>::default()).await;
+        bad[0].propose(()).await.unwrap();
+
+        let mut good: Vec<Node<Tally>> = Vec::new();
+        for (position, node) in bad.iter().enumerate() {
+            node.shutdown().await;
+            if size > 1 && position == 0 {
+                let error = within(site.builder(0).start(Tally::<1>::default())).await.unwrap_err();
+                assert!(error.to_string().contains("adopt_confirmed_state(true)"), "{error}");
+            }
+            let builder = site.builder(position).adopt_confirmed_state(true);
+            good.push(within(builder.start(Tally::default())).await.unwrap());
+        }
+        good[0].propose(()).await.unwrap();
+
+        for node in &good {
+            assert_eq!(total(node).await, Some(3));
+        }
+
+        stop_all(&good).await;
+        let again = site.start_each(|builder| builder, |_| Tally::default()).await;
+        assert_eq!(total(&again[0]).await, Some(3));
+    }
+}
+
+#[tokio::test]
+async fn a_busy_cluster_is_rolled_back_and_a_tie_keeps_the_leaders_replies() {
+    let site = Site::new(3);
+    let bad = site.start_each(|builder| builder, |_| Tally::<2>::default()).await;
+    let roll_back = async |position| {
+        within(site.builder(position).adopt_confirmed_state(true).start(Tally::<1>::default())).await.unwrap()
+    };
+
+    // The first node departs again and again, and must still finish its start.
+    let is_done = AtomicBool::new(false);
+    let load = async {
+        while !is_done.load(SeqCst) {
+            bad[2].propose(()).await.unwrap();
+        }
+    };
+    let restart_first = async {
+        bad[0].shutdown().await;
+        let first = roll_back(0).await;
+        is_done.store(true, SeqCst);
+        first
+    };
+    let ((), first) = tokio::join!(load, restart_first);
+
+    let bad_total = async || bad[2].read(|tally| tally.0.get()).await.unwrap();
+    until_total(&first, bad_total().await).await;
+    bad[1].shutdown().await;
+
+    until(async || bad[2].raft().transfer_leadership(Some(first.id())).await.is_ok()).await;
+    let expected = bad_total().await + 1;
+    first.propose(()).await.unwrap();
+    until(async || first.status().await.is_diverged).await;
+
+    let second = roll_back(1).await;
+    until_total(&second, expected).await;
+}
+
+/// Counts commands, but only once it is flushed. It takes no snapshots.
+#[derive(Default)]
+struct Buffered {
+    pending: u64,
+    total: Cell<u64>,
+}
+
+impl StateMachine for Buffered {
+    type Command = Bytes;
+    type Reply = Bytes;
+
+    fn apply(&mut self, _: &Entry) -> Bytes {
+        self.pending += 1;
+        Bytes::new()
+    }
+
+    fn flush(&mut self) -> Result<(), StateError> {
+        *self.total.get_mut() += std::mem::take(&mut self.pending);
+        Ok(())
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        assert_eq!(self.pending, 0, "it is hashed before a flush");
+        Some(self.total.get())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hand_written_machine_is_flushed_for_a_hash_and_stops_if_it_cannot_be_repaired() {
+    let mut cluster =
+        Cluster::start_with(3, |builder, _| builder.start_machine(Buffered::default)).await.unwrap();
+    let load = async || {
+        for _ in 0..300 {
+            cluster.node(0).propose(Bytes::new()).await.unwrap();
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::join!(load(), load());
+
+    cluster.node(2).read(|machine| machine.total.set(0)).await.unwrap();
+    assert!(matches!(within(cluster.node(2).stopped()).await, Stopped::Diverged { .. }));
+    cluster.restart([2]).await.unwrap();
+    assert_eq!(cluster.node(2).read(|machine| machine.total.get()).await.unwrap(), 600);
 }
 
 #[tokio::test]
@@ -139,28 +389,27 @@ async fn starts_when_hashing_outlasts_the_request_timeout() {
     within(builder.start(Tally::<1>(Cell::new(SLOW)))).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_can_be_set_to_only_warn() {
-    let site = Site::new(3);
-    let nodes = start(&site, |builder| builder.stop_on_divergence(false)).await;
-    corrupt(&nodes[2]).await;
-    for total in [1001, 1002] {
-        nodes[2].propose(()).await.unwrap();
-        let index = last_index(&nodes[2]);
-        until(async || nodes[2].raft().agreement().borrow().outvoted >= index).await;
-        assert_eq!(nodes[2].read(|tally| tally.0.get()).await.unwrap(), total);
+    let cluster = start(|builder| builder.stop_on_divergence(false)).await;
+    let (right, wrong) = (cluster.node(0), cluster.node(2));
+    corrupt(wrong, 1000).await;
+    for expected in [1001, 1002] {
+        wrong.propose(()).await.unwrap();
+        let index = last_index(wrong);
+        until(async || wrong.raft().agreement().borrow().outvoted >= index).await;
+        assert_eq!(total(wrong).await, Some(expected));
     }
-    assert!(nodes[2].status().await.is_diverged && !nodes[2].is_ready().await);
-    until(async || !nodes[0].status().await.is_diverged && nodes[0].is_ready().await).await;
+    until(async || wrong.status().await.is_diverged && !wrong.is_ready().await).await;
+    until(async || !right.status().await.is_diverged && right.is_ready().await).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_order_of_a_map_in_a_reply_raises_no_alarm() {
-    let site = Site::new(3);
-    let nodes = start(&site, |builder| builder.config(|config| config.state_hash_every = Some(1))).await;
-    nodes[0].propose(()).await.unwrap();
-    let index = last_index(&nodes[0]);
-    for node in &nodes {
+    let cluster = start(|builder| builder.config(|config| config.state_hash_every = Some(1))).await;
+    cluster.node(0).propose(()).await.unwrap();
+    let index = last_index(cluster.node(0));
+    for node in (0..3).map(|position| cluster.node(position)) {
         until(async || node.raft().agreement().borrow().confirmed >= index).await;
         assert_eq!(*node.raft().divergences().borrow(), []);
     }

@@ -14,6 +14,7 @@ mod identity;
 mod leader;
 mod process;
 mod propose;
+mod release_checks;
 mod released;
 mod seats;
 mod shapes;

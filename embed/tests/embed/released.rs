@@ -8,15 +8,19 @@ mod catalog;
 #[path = "../fixtures/ledger.rs"]
 mod ledger;
 
-use std::{fs, path::PathBuf, process::Command, time::Duration};
+use std::{cell::Cell, fs, path::PathBuf, process::Command, time::Duration};
 
-use quorate::{App as _, Builder, Node, Replicate, service::TimerId, tables::Tables, testing::Cluster};
+use quorate::{
+    App as _, Builder, Error, Node, Replicate, Stopped, members::Registry, service::TimerId, tables::Tables,
+    testing::Cluster,
+};
+use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use tokio::time::{self, sleep};
 
 use crate::{
     diary::{self, Diary, Note},
-    support::within,
+    support::{Site, within},
 };
 use catalog::{Catalog, ITEMS, LIFETIME, ROUNDS};
 
@@ -79,6 +83,105 @@ fn tables_keep_their_rows_and_pending_timers() {
             cluster.stop(0).await;
         });
     }
+}
+
+/// Applies each command twice while `is_faulty`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+struct Shaky {
+    ledger: ledger::Ledger,
+    #[serde(skip)]
+    is_faulty: Cell<bool>,
+}
+
+impl quorate::App for Shaky {
+    type Command = ledger::Command;
+    type Reply = u64;
+
+    fn apply(&mut self, command: ledger::Command) -> u64 {
+        if self.is_faulty.get() {
+            self.ledger.apply(command.clone());
+        }
+        self.ledger.apply(command)
+    }
+}
+
+#[tokio::test]
+async fn a_cluster_that_awaits_its_first_switch_compares_states_as_before() {
+    let site = Site::new(3);
+    fs::rename(Fixture::extract(V0_1_2, "log-stopped").path(), site.dir(0)).unwrap();
+    let start = async |builder: Builder| {
+        let shaky = Shaky { ledger: ledger::initial(), is_faulty: false.into() };
+        within(builder.switch_manually(true).start(shaky)).await
+    };
+    let first = start(site.builder(0)).await.unwrap();
+    let _second = start(site.builder(1)).await.unwrap();
+    let third = start(site.builder(2)).await.unwrap();
+    assert!(matches!(first.keep_state(first.id()).await, Err(Error::Refused(_))));
+
+    // A node that is outvoted stops.
+    let corrupt = async |node: &Node<Shaky>| {
+        node.read(|shaky| shaky.is_faulty.set(true)).await.unwrap();
+        node.propose(ledger::Command::Close).await.unwrap();
+        node.read(|_| ()).await.unwrap();
+    };
+    corrupt(&third).await;
+    assert!(matches!(within(third.stopped()).await, Stopped::Diverged { .. }));
+    third.shutdown().await;
+
+    // One that has recorded its wrong hash needs the step that the error names. A comparison may have come first.
+    let third = loop {
+        let third = start(site.builder(2)).await.unwrap();
+        corrupt(&third).await;
+        third.shutdown().await;
+
+        match start(site.builder(2)).await {
+            Ok(healed) => healed.shutdown().await,
+            Err(error) => {
+                assert!(error.to_string().contains("adopt_confirmed_state"), "{error}");
+                break start(site.builder(2).adopt_confirmed_state(true)).await.unwrap();
+            }
+        }
+    };
+    let ledger = async |node: &Node<Shaky>| node.read(|shaky| shaky.ledger.clone()).await.unwrap();
+    assert_eq!(ledger(&third).await, ledger(&first).await);
+
+    assert_eq!(first.switch_version().await.unwrap(), 1);
+    first.keep_state(first.id()).await.unwrap();
+}
+
+/// The ledger's second version, whose migration fails unless `IS_SOUND`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+struct NextLedger<const IS_SOUND: bool>(ledger::Ledger);
+
+impl<const IS_SOUND: bool> quorate::App for NextLedger<IS_SOUND> {
+    type Command = ledger::Command;
+    type Reply = u64;
+    const VERSION: u32 = 2;
+
+    fn apply(&mut self, command: ledger::Command) -> u64 {
+        self.0.apply(command)
+    }
+
+    fn migrate(&mut self, _: u32) {
+        assert!(IS_SOUND);
+    }
+}
+
+#[tokio::test]
+async fn a_new_version_on_a_new_release_of_the_crate_keeps_the_ways_back() {
+    const PROTOCOL_OF_0_1_2: u32 = 3;
+    let fixture = Fixture::extract(V0_1_2, "snapshot-stopped");
+
+    let node = within(fixture.builder().start(NextLedger::<false>(ledger::initial()))).await.unwrap();
+    node.raft().read(|replica| replica.check_joiner(PROTOCOL_OF_0_1_2)).await.unwrap().unwrap();
+    node.shutdown().await;
+
+    let node = within(fixture.builder().start(NextLedger::<true>(ledger::initial()))).await.unwrap();
+    assert_eq!(node.version(), 2);
+    let backup = fs::read(fixture.path().join("before-upgrade-to-version-2.backup")).unwrap();
+    assert!(backup.windows(5).any(|head| head == b"QREP\x02"), "0.1.2 cannot read its format");
 }
 
 /// Runs `check` on a new runtime. After virtual time, a runtime's clock stays ahead of that of a real node's threads.

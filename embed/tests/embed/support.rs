@@ -80,6 +80,14 @@ impl Log {
     }
 }
 
+impl Drop for Log {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", fs::read_to_string(&self.file).unwrap_or_default());
+        }
+    }
+}
+
 pub(crate) static SECRET: LazyLock<String> = LazyLock::new(secret);
 
 pub(crate) fn secret() -> String {

@@ -190,14 +190,13 @@ async fn a_changed_apply_is_refused_and_the_previous_release_still_works() {
 async fn a_changed_apply_is_refused_after_a_crash() {
     let site = Site::new(2);
     let node = open(site.dir(0), release::<1>("grace", false)).await.unwrap();
-    let node_file = || fs::read(site.dir(0).join("quorate.node")).unwrap();
+    let applied = || node.raft().progress().borrow().applied;
     deposit(&node).await;
-    // The first change can be from before the deposit.
-    for _ in 0..2 {
-        let before = node_file();
-        deposit(&node).await;
-        until(async || node_file() != before).await;
-    }
+
+    // The node appends a comparison and its report.
+    let deposited = applied();
+    until(async || applied() >= deposited.plus(2)).await;
+
     // This copy is what a crash would leave.
     copy_dir(&site.dir(0), &site.dir(1));
     assert_changed(&open(site.dir(1), release::<1>("grace", true)).await.unwrap_err());
@@ -205,17 +204,24 @@ async fn a_changed_apply_is_refused_after_a_crash() {
 
 #[tokio::test]
 async fn a_release_that_reads_a_snapshot_differently_is_refused() {
-    #[derive(Clone, Default, Serialize, Deserialize)]
+    #[derive(Clone, Default, Debug, Serialize, Deserialize)]
     struct Renamed {
         #[serde(default)]
         total: u64,
     }
+    impl App for Renamed {
+        type Command = Command;
+        type Reply = ();
+
+        fn apply(&mut self, _: Command) {}
+    }
+
     let dir = tempfile::tempdir().unwrap();
     let node = open(&dir, Account::<1>::default()).await.unwrap();
     deposit(&node).await;
     node.raft().snapshot().await.unwrap();
     node.shutdown().await;
-    assert_changed(&open(&dir, Cell(Renamed::default())).await.unwrap_err());
+    assert_changed(&open(&dir, Renamed::default()).await.unwrap_err());
 }
 
 #[tokio::test]
@@ -228,17 +234,14 @@ async fn a_wrong_replay_is_never_written_to_a_snapshot() {
     node.shutdown().await;
 
     // A snapshot becomes due during the slow replay.
-    let log = Log::capture();
     let eager = quorate::builder(dir.path()).config(|config| {
         config.limits.max_applying_bytes = 1;
         config.snapshots.entries = 10;
         config.snapshots.keep_entries = 0;
     });
-    until(async || {
+    for _ in 0..2 {
         assert_changed(&eager.clone().start(release::<1>("alan", true)).await.unwrap_err());
-        log.contains("the replay of the log has not been verified yet")
-    })
-    .await;
+    }
     assert_eq!(deposit(&open(&dir, release::<1>("alan", false)).await.unwrap()).await, 610);
 }
 

@@ -12,7 +12,7 @@ use quorate::{
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use crate::support::{Cell, Log, Site, open, stop_all, until, within};
+use crate::support::{Cell, Log, Site, open, stop_all, within};
 
 /// Cannot be decoded if it has no tags.
 #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
@@ -162,8 +162,14 @@ async fn the_check_of_snapshots_can_be_turned_off() {
     node.propose(Spoil::Price).await.unwrap_err();
     node.raft().snapshot().await.unwrap();
     node.shutdown().await;
-    let prices = open(&dir, EMPTY).await.unwrap().read(|shop| shop.prices.clone()).await.unwrap();
-    assert_eq!(prices["tea\n"], Price::Full { cents: 9 });
+
+    let error = open(&dir, EMPTY).await.unwrap_err();
+    assert!(matches!(error, Error::Stopped(quorate::Stopped::StateChanged { .. })), "{error}");
+    for stops in [false, true] {
+        let node = within(quorate::builder(dir.path()).stop_on_divergence(stops).start(EMPTY)).await.unwrap();
+        assert_eq!(node.read(|shop| shop.prices["tea\n"].clone()).await.unwrap(), Price::Full { cents: 9 });
+        node.shutdown().await;
+    }
 }
 
 #[tokio::test]
@@ -188,10 +194,7 @@ async fn a_set_that_is_serialized_as_a_list_keeps_working() {
         if with_snapshot {
             nodes[0].raft().snapshot().await.unwrap();
         } else if size > 0 {
-            until(async || {
-                nodes[0].raft().agreement().borrow().disputed == nodes[0].raft().progress().borrow().last
-            })
-            .await;
+            nodes[0].backup(site.root.path().join("backup")).await.unwrap();
             assert!(!nodes[0].status().await.is_diverged);
         }
         stop_all(&nodes).await;

@@ -142,16 +142,13 @@ async fn a_reset_is_refused_while_a_member_may_run_an_older_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_reset_keeps_release_0_1_2_from_joining() {
+async fn a_cluster_that_has_used_the_new_formats_keeps_release_0_1_2_from_joining() {
     const PROTOCOL_OF_0_1_2: u32 = 3;
     let admits_it = async |node: &Node<Diary>| {
         node.raft().read(|replica| replica.check_joiner(PROTOCOL_OF_0_1_2)).await.unwrap().is_ok()
     };
     let mut cluster = Cluster::start(Diary::default).await.unwrap();
     note(cluster.node(0), 1).await;
-    assert!(admits_it(cluster.node(1)).await);
-
-    cluster.node(0).reset_clock().await.unwrap();
     assert!(!admits_it(cluster.node(1)).await);
 
     cluster.node(1).raft().snapshot().await.unwrap();

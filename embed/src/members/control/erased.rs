@@ -11,6 +11,7 @@ pub(crate) trait AnyRegistry {
     fn check_joiner(&self, version: u32) -> Result<(), String>;
     fn has_accepted_writes(&self, cluster: u64) -> bool;
     fn can_replace_learner(&self) -> bool;
+    fn may_vote(&self, id: u64) -> bool;
     fn member_list(&self) -> &MemberList;
 }
 
@@ -29,6 +30,10 @@ impl<M: members::Registry> AnyRegistry for M {
 
     fn can_replace_learner(&self) -> bool {
         members::Registry::can_replace_learner(self)
+    }
+
+    fn may_vote(&self, id: u64) -> bool {
+        members::Registry::may_vote(self, id)
     }
 
     fn member_list(&self) -> &MemberList {
@@ -54,4 +59,10 @@ impl RegistryType {
             downcast: |machine| machine.downcast_ref::<M>(),
         }
     }
+}
+
+/// Returns the members that the registry does not allow to be promoted.
+pub(super) fn unproven(registry: &dyn AnyRegistry) -> Vec<u64> {
+    let ids = registry.member_list().members.iter().map(|member| member.id);
+    ids.filter(|id| !registry.may_vote(*id)).collect()
 }

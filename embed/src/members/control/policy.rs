@@ -15,6 +15,29 @@ pub(super) struct Policy {
     pub(super) alone: bool,
 }
 
+/// What the replicated state knows about the learners, and Raft does not.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Learners<'a> {
+    /// These are new voters that wait for their promotion.
+    pub(super) joining: &'a [u64],
+    /// These have yet to show that their state is right.
+    pub(super) unproven: &'a [u64],
+}
+
+impl Learners<'_> {
+    /// Returns the new voters whose state is right.
+    pub(super) fn proven(&self) -> impl Iterator<Item = NodeId> {
+        self.joining.iter().filter(|id| !self.unproven.contains(id)).copied().map(NodeId)
+    }
+
+    /// Returns the step that promotes a new voter, if one is ready.
+    pub(super) fn promotion(&self, leader: &NodeStatus) -> Option<ChangeOp> {
+        let is_ready =
+            |id: &NodeId| leader.raft.membership.learners().contains(id) && is_in_sync(leader, *id);
+        self.proven().find(is_ready).map(ChangeOp::Promote)
+    }
+}
+
 /// The leader's next step.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Decision {
@@ -32,23 +55,30 @@ const MAX_PROMOTION_LAG: u64 = 10_000;
 
 impl Policy {
     /// Returns the next step for the leader with this status.
-    pub(super) fn decide(self, request: &Request, replaced: Option<NodeId>, leader: &NodeStatus) -> Decision {
+    pub(super) fn decide(
+        self,
+        request: &Request,
+        replaced: Option<NodeId>,
+        learners: Learners<'_>,
+        leader: &NodeStatus,
+    ) -> Decision {
         let (id, raft) = (NodeId(request.id), &leader.raft.membership);
         let member = raft.contains(id);
         match request.kind() {
-            Kind::Add | Kind::AddLearner if member => Decision::Nothing,
-            Kind::Add | Kind::AddLearner if self.alone => Decision::Refuse(MembershipError::Refused(
+            Kind::Add | Kind::AddLearner | Kind::Join if member => Decision::Nothing,
+            Kind::Add | Kind::AddLearner | Kind::Join if self.alone => Decision::Refuse(MembershipError::Refused(
                 "the leader runs without a peer port: restart it with an advertised address and a secret, or with \
                  certificates for peers ([tls])".into(),
             )),
             Kind::Add => Decision::Change(ChangeOp::Join(id)),
+            Kind::Join => Decision::Change(ChangeOp::AddLearner(id)),
             // Since the request, the learner was promoted, or a running member has moved to the address.
             Kind::AddLearner if replaced.is_some_and(|old| raft.is_voter(old) || leader.answering.contains(&old)) => {
                 Decision::Refuse(MembershipError::Refused("the member at this address still answers or votes".into()))
             }
             Kind::AddLearner => {
-                let learners = raft.learners().len().saturating_sub(raft.joining().len());
-                if learners < self.max_learners || replaced.is_some() {
+                let joining = raft.joining().len() + learners.joining.len();
+                if raft.learners().len().saturating_sub(joining) < self.max_learners || replaced.is_some() {
                     Decision::Change(ChangeOp::AddLearner(id))
                 } else {
                     Decision::Refuse(MembershipError::TooManyLearners)
@@ -58,7 +88,7 @@ impl Policy {
                 // If the membership is not applied yet, this request may be what promoted the member.
                 if leader.raft.membership_index > leader.raft.applied { Decision::Nothing } else { Decision::Refuse(MembershipError::NotLearner) }
             }
-            Kind::Promote if is_in_sync(leader, id) => Decision::Change(ChangeOp::Promote(id)),
+            Kind::Promote if is_in_sync(leader, id) && !learners.unproven.contains(&id.0) => Decision::Change(ChangeOp::Promote(id)),
             Kind::Promote => Decision::Refuse(MembershipError::LearnerNotReady),
             Kind::Remove if !member => Decision::Nothing,
             Kind::Remove if !raft.is_voter(id) => Decision::Change(ChangeOp::Remove(id)),
@@ -182,7 +212,7 @@ mod tests {
 
     fn decide(kind: Kind, id: u64, leader: &NodeStatus) -> Decision {
         let request = Request { number: 1, kind: kind.into(), id, peer_urls: vec![] };
-        Policy { max_learners: 1, alone: false }.decide(&request, None, leader)
+        Policy { max_learners: 1, alone: false }.decide(&request, None, Learners::default(), leader)
     }
 
     #[test]
@@ -208,7 +238,7 @@ mod tests {
         let alone = Policy { max_learners: 1, alone: true };
         let request = Request { kind: Kind::Add.into(), id: 5, ..Request::default() };
         assert!(matches!(
-            alone.decide(&request, None, &another),
+            alone.decide(&request, None, Learners::default(), &another),
             Decision::Refuse(MembershipError::Refused(_))
         ));
     }
@@ -232,7 +262,7 @@ mod tests {
         let request = Request { kind: Kind::AddLearner.into(), id: 6, ..Request::default() };
         let status = leader(of(3, &[4, 5].map(NodeId).map(ChangeOp::AddLearner)), &[(5, 0)]);
         let policy = Policy { max_learners: 1, alone: false };
-        let replace = |old| policy.decide(&request, Some(NodeId(old)), &status);
+        let replace = |old| policy.decide(&request, Some(NodeId(old)), Learners::default(), &status);
         assert_eq!(replace(4), Decision::Change(ChangeOp::AddLearner(NodeId(6))));
         assert!(matches!(replace(5), Decision::Refuse(MembershipError::Refused(_))));
         assert!(matches!(replace(3), Decision::Refuse(MembershipError::Refused(_))));
@@ -247,6 +277,27 @@ mod tests {
         ] {
             assert_eq!(decide(Kind::Promote, 4, &leader(raft(), &[(4, has)])), next);
         }
+    }
+
+    #[test]
+    fn a_learner_is_promoted_only_once_it_is_proven() {
+        let four = NodeId(4);
+        assert_eq!(
+            decide(Kind::Join, 4, &leader(of(3, &[]), &[])),
+            Decision::Change(ChangeOp::AddLearner(four))
+        );
+
+        let status = leader(of(3, &[ChangeOp::AddLearner(four)]), &[(4, 50_000)]);
+        let unproven = Learners { joining: &[4], unproven: &[4] };
+        assert_eq!(unproven.promotion(&status), None);
+        assert_eq!(Learners { unproven: &[], ..unproven }.promotion(&status), Some(ChangeOp::Promote(four)));
+
+        let decide = |kind: Kind, id| {
+            let request = Request { kind: kind.into(), id, ..Request::default() };
+            Policy { max_learners: 1, alone: false }.decide(&request, None, unproven, &status)
+        };
+        assert_eq!(decide(Kind::Promote, 4), Decision::Refuse(MembershipError::LearnerNotReady));
+        assert_eq!(decide(Kind::AddLearner, 5), Decision::Change(ChangeOp::AddLearner(NodeId(5))));
     }
 
     #[test]

@@ -74,7 +74,7 @@ mod tests {
         let client = Client::new(&node, 7);
         let view = async |current| {
             let list = client.read(|registry| registry.member_list().clone()).await.unwrap();
-            Arc::new(View { current, list, raft: raft.clone(), is_committed: true })
+            Arc::new(View { current, list, raft: raft.clone(), is_committed: true, unproven: Vec::new() })
         };
         let record = |name: &str| Record { id: 1, name: name.into(), version: PROTOCOL, ..Record::default() };
         let members = RaftMembers { index: 1, next_id: 2, voters: vec![1], learners: vec![] };

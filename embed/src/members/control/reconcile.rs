@@ -14,7 +14,8 @@ use tracing::{info, warn};
 
 use super::{
     Client, RETRY,
-    policy::{Decision, Policy, after_refusal, replaced_by},
+    erased::unproven,
+    policy::{Decision, Learners, Policy, after_refusal, replaced_by},
     view::{Views, newest},
 };
 use crate::members::{Change, MemberList, Outcome, RaftMembers, Record};
@@ -29,6 +30,7 @@ pub(super) async fn run(client: Client, policy: Policy, known: Vec<Record>, mut 
         let (now, list) = (*leadership.borrow_and_update(), &view.list);
         let has_work = list.cluster != client.cluster
             || list.pending.is_some()
+            || Learners { joining: &list.joining, unproven: &view.unproven }.proven().next().is_some()
             || without_address(list, &known).is_some();
         if now.role == RoleKind::Leader && has_work {
             let done = step(&client, now.term.0, policy, &known).await.is_some();
@@ -47,7 +49,8 @@ pub(super) async fn run(client: Client, policy: Policy, known: Vec<Record>, mut 
 async fn step(client: &Client, term: u64, policy: Policy, known: &[Record]) -> Option<()> {
     let node = &client.node;
     // A linearizable read sees everything earlier leaders committed, so no finished step is repeated.
-    let list = client.read(|registry| registry.member_list().clone()).await.ok()?;
+    let (list, unproven) =
+        client.read(|registry| (registry.member_list().clone(), unproven(registry))).await.ok()?;
     let status = node.status().await.ok()?;
     let raft = &status.raft;
     if list.cluster != client.cluster {
@@ -60,9 +63,18 @@ async fn step(client: &Client, term: u64, policy: Policy, known: &[Record]) -> O
     if let Some(record) = without_address(&list, known) {
         return client.attempt(term, Change::PublishOnBehalf(record.clone())).await.then_some(());
     }
-    let Some(request) = list.pending else { return Some(()) };
-    let replaced = replaced_by(&request, &list.members);
-    let next = match policy.decide(&request, replaced, &status) {
+
+    let learners = Learners { joining: &list.joining, unproven: &unproven };
+    let Some(request) = &list.pending else {
+        // The view that started this step may be older than the last promotion.
+        let Some(op) = learners.promotion(&status) else {
+            return learners.proven().next().is_none().then_some(());
+        };
+        info!(node = %node.id(), ?op, "changing the membership");
+        return node.change_membership(MembershipChange::new(vec![op])).await.ok().map(drop);
+    };
+    let replaced = replaced_by(request, &list.members);
+    let next = match policy.decide(request, replaced, learners, &status) {
         Decision::Change(op) => {
             info!(node = %node.id(), ?op, "changing the membership");
             let ops = Vec::from_iter(replaced.map(ChangeOp::Remove).into_iter().chain([op]));

@@ -6,7 +6,7 @@ use quorate_core::Membership;
 use quorate_runtime_tokio::{AnyMachine, Node};
 use tokio::{sync::watch, time::sleep};
 
-use super::{Client, RETRY};
+use super::{Client, RETRY, erased::unproven};
 use crate::members::{MemberList, Record};
 
 /// Minimum interval between samples.
@@ -23,6 +23,8 @@ pub(crate) struct View {
     pub(crate) raft: Membership,
     /// Whether `raft` is committed.
     pub(crate) is_committed: bool,
+    /// The learners that must not be promoted yet.
+    pub(crate) unproven: Vec<u64>,
 }
 
 /// The latest view, or `None` before the first sample. Each waiting task has a channel of its own, because tokio
@@ -38,12 +40,14 @@ pub(super) async fn observe(client: Client, channels: Vec<watch::Sender<Option<A
     loop {
         progress.mark_unchanged();
         let Ok(status) = node.status().await else { return };
-        let Ok(list) = client.inspect(|registry| registry.member_list().clone()).await else {
+        let sample = client.inspect(|registry| (registry.member_list().clone(), unproven(registry)));
+        let Ok((list, unproven)) = sample.await else {
             sleep(RETRY).await;
             continue;
         };
         let is_committed = status.raft.membership_index <= status.raft.commit;
-        let view = Some(Arc::new(View { current, list, raft: status.raft.membership, is_committed }));
+        let view =
+            Some(Arc::new(View { current, list, raft: status.raft.membership, is_committed, unproven }));
         for channel in &channels {
             if *channel.borrow() != view {
                 channel.send_replace(view.clone());

@@ -1,7 +1,9 @@
 //! Scheduled backups, and recovery from a lost quorum.
 
 mod directory;
+mod local;
 mod recovery;
+mod room;
 mod schedule;
 
 pub use recovery::Recovery;

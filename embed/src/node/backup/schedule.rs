@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use super::directory::{self, Files};
 use crate::{
-    env::backup_file::{blocking, freeze},
+    env::backup_file::{Source, blocking, freeze},
     error::{Error, Result},
 };
 
@@ -185,7 +185,7 @@ impl Runner {
         self.access(Files::remove_leftovers).await?;
 
         let time = SystemTime::now();
-        let (header, state) = freeze(raft, cluster).await?;
+        let (header, state) = freeze(raft, cluster, Source::Confirmed).await?;
         let files = self.files.clone();
         let file = blocking(move || files.write(&header, &*state, time)).await?;
 

@@ -1,9 +1,6 @@
 //! The [`Adapter`] of an [`Engine`].
 
-use std::{
-    ops::RangeInclusive,
-    panic::{AssertUnwindSafe, catch_unwind},
-};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
 use quorate_core::{LogId, StateError};
@@ -15,10 +12,15 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    format::{self, Formats, envelope::Envelope},
+    format::{
+        self, Formats,
+        envelope::Envelope,
+        names::{Names, Variant},
+    },
     state::{
         Context, Engine, OnDisk, Replicate, Typed,
-        adapter::{Adapter, Failure, Kind, Reading},
+        adapter::{Adapter, Failure, Kind, Reading, Switch},
+        rehearsal,
         replicate::Sealed,
     },
 };
@@ -57,6 +59,14 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
             return Err(Error::Encode(refusal));
         }
         format::decode(&reply).map_err(|error| Error::Reply(error.to_string()))
+    }
+
+    fn names() -> Names {
+        Names::of::<E::Command, ()>()
+    }
+
+    fn has_variant(command: &E::Command, variant: &Variant) -> bool {
+        variant.is_in(command)
     }
 
     fn begin_read<R: Send + 'static>(
@@ -101,14 +111,24 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         looked.map_err(|error| dir.fail(&error).to_string())
     }
 
-    fn switch_version(
-        machine: &mut DiskMachine<E>,
-        entry: LogId,
-        envelope: Option<Envelope>,
-        versions: RangeInclusive<u32>,
-    ) {
+    fn switch_version(machine: &mut DiskMachine<E>, switch: Switch) {
         machine.is_dirty = true;
-        machine.executor.migrate::<OnDisk<E>>(&mut machine.opened, entry, envelope, versions);
+        machine.executor.migrate::<OnDisk<E>>(&mut machine.opened, switch);
+    }
+
+    fn rehearse(machine: &DiskMachine<E>, switch: Switch, twice: bool) -> Result<(), String> {
+        let Some(mut copy) = machine.opened.scratch() else {
+            return rehearsal::check_timers::<OnDisk<E>>(&machine.executor.timeline, true);
+        };
+        rehearsal::migrate::<OnDisk<E>>(&machine.executor, &mut copy, switch.clone())?;
+
+        let second = twice.then(|| machine.opened.scratch()).flatten();
+        second
+            .map_or(Ok(()), |second| rehearsal::repeat::<OnDisk<E>>(&machine.executor, second, switch, &copy))
+    }
+
+    fn check_timers(machine: &DiskMachine<E>) -> Result<(), String> {
+        rehearsal::check_timers::<OnDisk<E>>(&machine.executor.timeline, false)
     }
 
     fn reset_clock(machine: &mut DiskMachine<E>, entry: LogId, envelope: Envelope) {
@@ -116,7 +136,11 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         machine.executor.reset_clock::<OnDisk<E>>(entry, envelope);
     }
 
-    fn configure(machine: &mut DiskMachine<E>, _: Formats, version: u32) {
+    fn report_gap(machine: &DiskMachine<E>) {
+        machine.executor.report_gap::<OnDisk<E>>();
+    }
+
+    fn configure(machine: &mut DiskMachine<E>, _: Formats, version: u32, _: bool) {
         machine.executor.version = version;
     }
 }

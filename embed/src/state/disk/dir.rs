@@ -79,6 +79,18 @@ pub struct Opened<E> {
     pub(super) lock: Arc<dyn Any + Send + Sync>,
 }
 
+impl<E: Engine> Opened<E> {
+    /// Returns a copy whose changes are never stored and whose failures stop no node, if the engine can make one.
+    pub(super) fn scratch(&self) -> Option<Self> {
+        Some(Self {
+            engine: self.engine.scratch()?,
+            dir: EngineDir::new(self.dir.files.clone(), None, Arc::default()),
+            is_unfinished: false,
+            lock: self.lock.clone(),
+        })
+    }
+}
+
 /// Opens the engine on another thread, and returns it with its last checkpoint.
 pub(super) async fn open<E: Engine>(
     context: MachineContext,

@@ -1,17 +1,20 @@
 //! The [`Adapter`] of a [`Service`].
 
-use std::ops::RangeInclusive;
-
 use bytes::Bytes;
 use quorate_core::LogId;
 
 use super::{Machine, snapshot};
 use crate::{
     error::{Error, Result},
-    format::{self, CodecError, Formats, envelope::Envelope},
+    format::{
+        self, CodecError, Formats,
+        envelope::Envelope,
+        names::{Names, Variant},
+    },
     state::{
         Context, Replicate, Service, Typed,
-        adapter::{Adapter, Failure, Kind, Reading},
+        adapter::{Adapter, Failure, Kind, Reading, Switch},
+        rehearsal,
         replicate::Sealed,
     },
 };
@@ -48,6 +51,14 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
         format::decode(&reply).map_err(|error| Error::Reply(error.to_string()))
     }
 
+    fn names() -> Names {
+        Names::of::<A::Command, A>()
+    }
+
+    fn has_variant(command: &A::Command, variant: &Variant) -> bool {
+        variant.is_in(command)
+    }
+
     fn begin_read<R>(machine: &Machine<A>, read: impl FnOnce(&A) -> R) -> Reading<R> {
         Reading::Done(read(&machine.app))
     }
@@ -68,26 +79,51 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
         Ok(())
     }
 
-    fn switch_version(
-        machine: &mut Machine<A>,
-        entry: LogId,
-        envelope: Option<Envelope>,
-        versions: RangeInclusive<u32>,
-    ) {
-        machine.executor.migrate::<A>(&mut machine.app, entry, envelope, versions);
+    fn switch_version(machine: &mut Machine<A>, switch: Switch) {
+        machine.executor.migrate::<A>(&mut machine.app, switch);
+    }
+
+    fn rehearse(machine: &Machine<A>, switch: Switch, twice: bool) -> Result<(), String> {
+        let mut copy = machine.app.clone();
+        rehearsal::migrate::<A>(&machine.executor, &mut copy, switch.clone())?;
+
+        // Unlike a clone, a decoded copy has hash maps with other orders.
+        if twice
+            && let Ok(bytes) = format::encode(&machine.app)
+            && let Ok(second) = format::decode(&bytes)
+            && let Err(why) = rehearsal::repeat::<A>(&machine.executor, second, switch, &copy)
+            && !snapshot::has_arbitrary_hash(&copy)
+        {
+            return Err(why);
+        }
+
+        let read_back = machine.snapshots.verify.then(|| snapshot::read_back(&copy, Formats::All, false));
+        read_back
+            .transpose()
+            .map(drop)
+            .map_err(|error| format!("the migrated state would not survive a restart: {error}"))
+    }
+
+    fn check_timers(machine: &Machine<A>) -> Result<(), String> {
+        rehearsal::check_timers::<A>(&machine.executor.timeline, false)
     }
 
     fn reset_clock(machine: &mut Machine<A>, entry: LogId, envelope: Envelope) {
         machine.executor.reset_clock::<A>(entry, envelope);
     }
 
-    fn configure(machine: &mut Machine<A>, formats: Formats, version: u32) {
+    fn report_gap(machine: &Machine<A>) {
+        machine.executor.report_gap::<A>();
+    }
+
+    fn configure(machine: &mut Machine<A>, formats: Formats, version: u32, confirms: bool) {
         machine.snapshots.formats = formats;
+        machine.snapshots.splits_hash = confirms;
         machine.executor.version = version;
     }
 
     fn export(machine: &Machine<A>) -> Result<Bytes, CodecError> {
-        snapshot::read_back(&machine.app, Formats::All).map(|(bytes, _)| bytes)
+        snapshot::read_back(&machine.app, Formats::All, false).map(|(bytes, _)| bytes)
     }
 
     fn has_arbitrary_hash(machine: &Machine<A>) -> bool {

@@ -1,9 +1,11 @@
-//! Writes and reads the snapshot of a [`Service`]: its [`Timeline`], optionally [`STATE_HASH`] and its state hash as 8
-//! little-endian bytes, and its [encoding](codec).
+//! Writes and reads the snapshot of a [`Service`]: its [`Timeline`], optionally its hash, and its [encoding](codec).
+//!
+//! The hash is [`STATE_HASH`] and 8 little-endian bytes, or [`SPLIT_HASH`], a length byte and a [`StateHash`].
 
 use std::io::{self, BufRead as _, BufReader, Read};
 
 use bytes::Bytes;
+use prost::Message as _;
 use quorate_core::{Frozen, Sink, Source, StateError};
 use tracing::error;
 
@@ -13,7 +15,8 @@ use crate::{
         CodecError, Formats,
         codec::{self, Decoded},
         fingerprint::Fingerprint,
-        markers::{ON_DISK, STATE_HASH},
+        hash::StateHash,
+        markers::{ON_DISK, SPLIT_HASH, STATE_HASH},
         stream::{BUFFER_BYTES, Stream, stream},
     },
     state::{Service, Timeline},
@@ -33,12 +36,19 @@ pub(crate) struct SnapshotOptions {
     pub(crate) store_hash: bool,
     /// Refuse a snapshot whose state has another hash than the stored one, instead of logging that.
     pub(crate) enforce_hash: bool,
+    /// Store that hash in two parts, which every member can read.
+    pub(crate) splits_hash: bool,
 }
 
 impl SnapshotOptions {
     /// The options of a machine that does not know which releases its peers run.
-    pub(super) const STANDALONE: Self =
-        Self { formats: Formats::All, verify: true, store_hash: false, enforce_hash: true };
+    pub(super) const STANDALONE: Self = Self {
+        formats: Formats::All,
+        verify: true,
+        store_hash: false,
+        enforce_hash: true,
+        splits_hash: false,
+    };
 }
 
 pub(super) struct FrozenApp<A> {
@@ -49,26 +59,33 @@ pub(super) struct FrozenApp<A> {
 
 impl<A: Service> Frozen for FrozenApp<A> {
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        let SnapshotOptions { formats, verify, store_hash, .. } = self.options;
+        let SnapshotOptions { formats, verify, store_hash, splits_hash, .. } = self.options;
         if !verify {
             return stream(out, |out| {
                 self.timeline.write(out)?;
                 Ok(codec::write(&self.app, formats, out)?)
             });
         }
-        let (bytes, hash) = read_back(&self.app, formats).map_err(|error| {
+        let (bytes, hash) = read_back(&self.app, formats, splits_hash).map_err(|error| {
             format!("the log is kept, because the state would not survive a restart: {error}")
         })?;
         stream(out, |out| Ok(self.timeline.write(out)?))?;
         if let Some(hash) = hash.filter(|_| store_hash && formats == Formats::All) {
-            out.put(&[&[STATE_HASH][..], &hash.to_le_bytes()].concat())?;
+            out.put(&match splits_hash {
+                true => [&[SPLIT_HASH][..], &hash.encode_length_delimited_to_vec()].concat(),
+                false => [&[STATE_HASH][..], &hash.contents.to_le_bytes()].concat(),
+            })?;
         }
         bytes.chunks(BUFFER_BYTES).try_for_each(|chunk| out.put(chunk))
     }
 }
 
 /// Encodes `app`, and checks that the bytes decode as an equal state. Returns them and the state's hash.
-pub(super) fn read_back<A: Service>(app: &A, formats: Formats) -> Result<(Bytes, Option<u64>), CodecError> {
+pub(super) fn read_back<A: Service>(
+    app: &A,
+    formats: Formats,
+    splits_hash: bool,
+) -> Result<(Bytes, Option<StateHash>), CodecError> {
     let mut bytes = Vec::new();
     let read = |mut bytes: &[u8]| codec::read(&mut BufReader::new(&mut bytes as &mut dyn Read));
     let Decoded { copy, is_reordered } = codec::round_trip(app, formats, &mut bytes, read)?;
@@ -76,8 +93,8 @@ pub(super) fn read_back<A: Service>(app: &A, formats: Formats) -> Result<(Bytes,
     if is_reordered && !varies(&bytes, |copy: &A| Fingerprint::of(copy).ok()) {
         return Err(codec::altered(app, &copy));
     }
-    let hash = app.state_hash();
-    if copy.state_hash() == hash {
+    let hash = hash_of(app, splits_hash);
+    if hash_of(&copy, splits_hash) == hash {
         return Ok((bytes, hash));
     }
     if varies(&bytes, A::state_hash) {
@@ -86,6 +103,10 @@ pub(super) fn read_back<A: Service>(app: &A, formats: Formats) -> Result<(Bytes,
     Err(CodecError::Encode(
         "its `state_hash` changes when it is decoded; check for `#[serde(skip)]` fields".into(),
     ))
+}
+
+fn hash_of<A: Service>(app: &A, is_split: bool) -> Option<StateHash> {
+    if is_split { StateHash::of(|| app.state_hash()) } else { app.state_hash().map(StateHash::whole) }
 }
 
 /// Returns whether equal copies of `app` have different hashes, and logs an error if so.
@@ -135,7 +156,8 @@ pub(super) fn restore<A: Service>(
              (new fields need `#[serde(default)]`)"
         )
     })?;
-    let differs = stored?.is_some_and(|stored| app.state_hash().is_some_and(|hash| hash != stored));
+    let differs = stored?
+        .is_some_and(|(stored, is_split)| hash_of(&app, is_split).is_some_and(|hash| !hash.matches(stored)));
     if differs && !has_arbitrary_hash(&app) {
         let changed = Stopped::StateChanged { index: None };
         if options.enforce_hash {
@@ -146,12 +168,23 @@ pub(super) fn restore<A: Service>(
     Ok((app, timeline))
 }
 
-fn read_hash(input: &mut BufReader<impl Read>) -> io::Result<Option<u64>> {
-    if input.fill_buf()?.first() != Some(&STATE_HASH) {
-        return Ok(None);
+/// Returns the stored hash, and whether it is split.
+fn read_hash(input: &mut BufReader<impl Read>) -> io::Result<Option<(StateHash, bool)>> {
+    match input.fill_buf()?.first() {
+        Some(&STATE_HASH) => {
+            let mut bytes = [0; 9];
+            input.read_exact(&mut bytes)?;
+            let [_marker, hash @ ..] = bytes;
+            Ok(Some((StateHash::whole(u64::from_le_bytes(hash)), false)))
+        }
+        Some(&SPLIT_HASH) => {
+            let mut head = [0; 2];
+            input.read_exact(&mut head)?;
+            let [_marker, len] = head;
+            let mut hash = vec![0; len.into()];
+            input.read_exact(&mut hash)?;
+            Ok(Some((StateHash::decode(&hash[..])?, true)))
+        }
+        _ => Ok(None),
     }
-    input.consume(1);
-    let mut hash = [0; 8];
-    input.read_exact(&mut hash)?;
-    Ok(Some(u64::from_le_bytes(hash)))
 }

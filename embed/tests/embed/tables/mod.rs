@@ -14,7 +14,7 @@ use quorate::{
 use serde::{Deserialize, Serialize};
 use tokio::{sync::oneshot, time::sleep};
 
-use crate::support::{Counter, until, within};
+use crate::support::{Counter, Site, until, within};
 
 const ROWS: Table<u64, String> = Table::new("rows");
 const TIMERS: Table<(), TimerId> = Table::new("timers");
@@ -73,6 +73,7 @@ impl<const VERSION: u32, const STEP: u64> TableService for Journal<VERSION, STEP
 
     fn migrate(tx: &mut Tx, _: u32, _: &mut Context<Tables<Self>>) {
         tx.insert(ROWS, last(tx) + 100, String::new());
+        assert_ne!(last(tx), 113, "unlucky");
     }
 }
 
@@ -270,6 +271,49 @@ async fn upgrades_migrate_once_and_a_forgotten_version_changes_nothing() {
     }
     let outdated = open::<Journal>(dir.path()).await;
     assert!(matches!(outdated, Err(Error::Stopped(Stopped::Outdated { .. }))), "{outdated:?}");
+}
+
+#[tokio::test]
+async fn a_migration_that_fails_leaves_no_row_and_the_old_version() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = open::<Journal>(dir.path()).await.unwrap();
+    append(&node, 13).await;
+    node.shutdown().await;
+
+    let node = open::<Journal<2>>(dir.path()).await.unwrap();
+    assert_eq!((node.version(), node.read(last).await.unwrap()), (1, 13));
+    assert!(node.status().await.problem.unwrap().contains("unlucky"));
+    node.shutdown().await;
+
+    assert_eq!(append(&open::<Journal>(dir.path()).await.unwrap(), 1).await, 14);
+}
+
+#[tokio::test]
+async fn tables_that_a_bad_release_has_changed_are_repaired_after_its_rollback() {
+    let site = Site::new(3);
+    let start =
+        async |position| within(eager(site.builder(position)).start_tables::<Journal>()).await.unwrap();
+    let nodes = <[_; 3]>::from(tokio::join!(start(0), start(1), start(2)));
+    append(&nodes[0], 1).await;
+    until_compacted(&nodes[2]).await;
+    nodes[2].shutdown().await;
+
+    // It repairs itself once, and then stops.
+    let bad = within(eager(site.builder(2)).start_tables::<Journal<1, 2>>()).await.unwrap();
+    let mut rows = 1;
+    until(async || {
+        rows = append(&nodes[0], 1).await;
+        bad.status().await.role == quorate::Role::Stopped
+    })
+    .await;
+    assert!(matches!(bad.stopped().await, Stopped::Diverged { .. }));
+    bad.shutdown().await;
+
+    for _ in 0..2 {
+        let node = start(2).await;
+        assert_eq!((node.id(), node.read(last).await.unwrap()), (nodes[2].id(), rows));
+        node.shutdown().await;
+    }
 }
 
 #[tokio::test]

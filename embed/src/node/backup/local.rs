@@ -1,0 +1,107 @@
+//! The backups that a node writes unasked: before a switch, and of a state that it gives up.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use quorate_transport_quic::ClusterId;
+use tracing::{info, warn};
+
+use super::room::LeavingRoom;
+use crate::{
+    env::backup_file::{self, Source},
+    error::{Error, Result},
+    node::shared::NodeShared,
+};
+
+const BEFORE_SWITCH: &str = "before-version-";
+/// Before the gate, a backup has a format that the previous release of this crate can read.
+const BEFORE_GATE: &str = "before-upgrade-to-version-";
+const DIVERGED: &str = "diverged-at-";
+const EXTENSION: &str = ".backup";
+
+/// A backup's name. It replaces the earlier ones with the same prefix.
+#[derive(Clone)]
+struct Name {
+    prefix: String,
+    number: u64,
+}
+
+impl NodeShared {
+    /// Saves the confirmed state, from which a new cluster can run the previous release.
+    pub(in crate::node) async fn back_up_before_switch(&self, version: u32) -> Result<()> {
+        let prefix = if self.monitor.confirms() { BEFORE_SWITCH } else { BEFORE_GATE };
+        let name = Name { prefix: prefix.to_owned(), number: version.into() };
+
+        match (self.save_in(self.dir.clone(), name.clone(), Source::Confirmed).await, &self.backup_dir) {
+            (Err(Error::Backup(why)), Some(dir)) => {
+                warn!(node = %self.raft.id(), why, "using the backup directory for the backup before the switch");
+                // Other clusters may share that directory.
+                let prefix = format!("{}-{prefix}", ClusterId(self.cluster));
+                self.save_in(Some(dir.clone()), Name { prefix, ..name }, Source::Confirmed).await
+            }
+            (result, _) => result,
+        }
+    }
+
+    /// Saves a state that is about to be replaced, for the operator to examine.
+    pub(in crate::node) async fn set_state_aside(&self, index: u64) {
+        let name = Name { prefix: DIVERGED.to_owned(), number: index };
+
+        // Saving a state on disk would take a checkpoint of it, and as long as the repair.
+        if !self.kind.is_on_disk()
+            && let Err(error) = self.save_in(self.dir.clone(), name, Source::Own).await
+        {
+            warn!(node = %self.raft.id(), %error, "cannot save this node's state before it is replaced");
+        }
+    }
+
+    /// Removes what an earlier run has left unfinished.
+    pub(in crate::node) async fn remove_partial_backups(&self) {
+        let Some(dir) = self.dir.clone() else { return };
+        let _remain = backup_file::blocking(move || {
+            for prefix in [BEFORE_SWITCH, BEFORE_GATE, DIVERGED] {
+                remove_all(&dir, prefix, is_partial);
+            }
+            Ok(())
+        })
+        .await;
+    }
+
+    /// Writes a backup, and then removes those that it replaces. A simulated node has no `dir`.
+    async fn save_in(&self, dir: Option<PathBuf>, name: Name, source: Source) -> Result<()> {
+        let Some(dir) = dir else { return Ok(()) };
+        let Name { prefix, number } = name;
+        let file = dir.join(format!("{prefix}{number}{EXTENSION}"));
+        let (header, state) = backup_file::freeze(&self.raft, self.cluster, source).await?;
+
+        let written = backup_file::blocking(move || {
+            remove_all(&dir, &prefix, is_partial);
+            let written = backup_file::write_verified(&file, &header, &LeavingRoom::in_dir(&dir, state))?;
+
+            // An earlier attempt may have left an older state under this name.
+            remove_all(&dir, &prefix, |path| path == file);
+            written.publish_new(&file)?;
+            remove_all(&dir, &prefix, |path| path != file);
+            Ok(file)
+        });
+        let file = written.await?;
+        info!(node = %self.raft.id(), file = %file.display(), "wrote a backup");
+        Ok(())
+    }
+}
+
+fn is_partial(path: &Path) -> bool {
+    path.extension().is_some_and(|last| last == "partial")
+}
+
+/// Removes the chosen files of `dir` whose names this module has made. One that remains only takes space.
+fn remove_all(dir: &Path, prefix: &str, is_chosen: impl Fn(&Path) -> bool) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with(prefix) && name.contains(EXTENSION) && is_chosen(&entry.path()) {
+            let _remains = fs::remove_file(entry.path());
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Chooses one member's state, and makes sure that every hold ends (decision 51).
+
+use quorate_core::NodeId;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{info, warn};
+
+use super::{shared::NodeShared, versions::NEEDS_NEW_RELEASE};
+use crate::{
+    confirm::Hold,
+    error::{Error, Result},
+    members::MembershipError,
+    replica::{Control, EndHold, Keep},
+};
+
+/// The leader ends a hold after this many ticks, in case its member is stuck. A large state may need longer, so each
+/// time doubles the next limit.
+const FIRST_LIMIT_TICKS: u32 = 30;
+
+/// How often the chosen member proposes its report before it gives up.
+const REPORT_ATTEMPTS: u32 = 3;
+
+impl NodeShared {
+    /// Implements [`Node::keep_state`](crate::Node::keep_state).
+    pub(super) async fn keep_state(&self, member: NodeId) -> Result<()> {
+        self.keep(Keep { member: member.0, may_have_departed: true }).await
+    }
+
+    /// Like [`NodeShared::keep_state`], unless that would change a confirmed state.
+    pub(super) async fn keep_state_unless_departed(&self, member: NodeId) -> Result<()> {
+        self.keep(Keep { member: member.0, may_have_departed: false }).await
+    }
+
+    async fn keep(&self, keep: Keep) -> Result<()> {
+        let member = NodeId(keep.member);
+        self.raft.read(|_| ()).await?;
+        let Some(before) = self.monitor.standing().count.clone() else {
+            return Err(Error::Refused(format!(
+                "no state was chosen: {NEEDS_NEW_RELEASE}, and with `switch_manually`, `switch_version` must have been \
+                 called since"
+            )));
+        };
+        if !before.voters.contains(&member.0) && !before.learners.contains(&member.0) {
+            return Err(MembershipError::NotFound.into());
+        }
+
+        let unknown = |error| Error::Unknown(format!("it is unknown whether the state was chosen: {error}"));
+        self.raft.propose(Control::Keep(keep)).await?;
+        self.raft.read(|_| ()).await.map_err(unknown)?;
+
+        // The hold may have begun at any index after this one.
+        let began = before.latest();
+        let outcome = self.monitor.until(|standing| {
+            let count = standing.count.as_ref().filter(|_| !standing.is_choosing())?;
+            Some(count.obsolete > began)
+        });
+        tokio::select! {
+            biased;
+            is_chosen = outcome => is_chosen.then_some(()).ok_or_else(|| {
+                Error::Unavailable(format!("node {member} has not written a snapshot of its state; check that it runs"))
+            }),
+            stopped = self.raft.stopped() => Err(Error::Unknown(stopped.to_string())),
+        }
+    }
+
+    /// Does this node's part in each hold. Never returns.
+    pub(super) async fn tend_holds(&self) {
+        let mut limit = self.policy.tick * FIRST_LIMIT_TICKS;
+        loop {
+            let hold = self.monitor.until(|standing| standing.hold().cloned()).await;
+            let tend = async {
+                if hold.node == self.raft.id().0 {
+                    self.finish_own(&hold).await;
+                } else {
+                    let deadline = Instant::now() + limit;
+                    self.until_abandoned(&hold, deadline).await;
+                    if Instant::now() >= deadline {
+                        limit = limit.saturating_mul(2);
+                    }
+                }
+                self.end_hold(&hold, 0).await;
+            };
+            tokio::select! {
+                biased;
+                () = self.until_ended(&hold) => {}
+                () = tend => {}
+            }
+        }
+    }
+
+    /// Returns once nothing on this node is going to end its hold.
+    async fn finish_own(&self, hold: &Hold) {
+        if !hold.keeps_state {
+            // If no switch is running, the hold is that of an earlier run, or of an attempt that has timed out.
+            drop(self.switching.lock().await);
+            return;
+        }
+
+        // The member may have been rolled back since the report for which it was chosen.
+        if !hold.may_have_departed && self.monitor.standing().departure.is_some() {
+            return;
+        }
+
+        // The others fetch this snapshot, so it must exist before they give up their states.
+        let node = self.raft.id();
+        if let Err(error) = self.raft.snapshot().await {
+            return warn!(%node, %error, "this node's state cannot be kept");
+        }
+
+        info!(%node, "this node's state replaces any other");
+        for _ in 0..REPORT_ATTEMPTS {
+            let Some(report) = self.monitor.standing().report(node.0, hold.index) else { return };
+            let _repeated = self.raft.propose(Control::Report(report)).await;
+            sleep(self.policy.tick).await;
+        }
+    }
+
+    /// Returns once this node leads, and the member of the hold is silent or late.
+    async fn until_abandoned(&self, hold: &Hold, deadline: Instant) {
+        loop {
+            let term = self.term_as_leader();
+            sleep(self.policy.tick).await;
+
+            // A new leader has heard from nobody yet.
+            if term.is_some()
+                && term == self.term_as_leader()
+                && let Ok(status) = self.raft.status().await
+                && (Instant::now() >= deadline || !status.answering.contains(&NodeId(hold.node)))
+            {
+                return warn!(node = %self.raft.id(), "resuming commands, because node {} has not done so", hold.node);
+            }
+        }
+    }
+
+    /// Ends the hold, with a switch to `version` unless that is 0.
+    pub(super) async fn end_hold(&self, hold: &Hold, version: u32) {
+        let end = EndHold { hold: hold.index, switch_to: version };
+        loop {
+            let _repeated = self.raft.propose(Control::EndHold(end)).await;
+            if timeout(self.policy.tick, self.until_ended(hold)).await.is_ok() {
+                return;
+            }
+        }
+    }
+
+    pub(super) async fn until_ended(&self, hold: &Hold) {
+        self.monitor.until(|standing| (standing.hold() != Some(hold)).then_some(())).await;
+    }
+}

@@ -1,0 +1,218 @@
+//! Repairs a replica that has departed from the confirmed state, or stops it (decision 51).
+
+use std::future::pending;
+
+use quorate_core::{Index, NodeId};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{error, info, warn};
+
+use super::{divergence::TICKS_PER_COMPARISON, shared::NodeShared};
+use crate::{confirm::Departure, error::Stopped, replica::Control};
+
+/// A replica that departs again within this many ticks of a repair stops. Its release or its machine is at fault.
+const PROBATION_TICKS: u32 = 600;
+
+/// A node that adopts the confirmed state chooses a member's once it has got no confirmed snapshot for this many ticks.
+const TICKS_BEFORE_CHOICE: u32 = TICKS_PER_COMPARISON;
+
+impl NodeShared {
+    /// Handles each departure. Never returns.
+    pub(super) async fn repair_forever(&self) {
+        let mut repaired_at: Option<Instant> = None;
+        loop {
+            let Departure { index, .. } = self.monitor.until(|standing| standing.departure).await;
+            let node = self.raft.id();
+            if !self.policy.stops {
+                error!(%node, %index, "this node serves another state than its cluster has confirmed");
+                self.until_not_departed().await;
+                self.leave_the_past().await;
+                continue;
+            }
+
+            // A later entry may have chosen another state, or the leader may be sending a snapshot.
+            self.until_caught_up_or_stuck().await;
+            let Some(departure) = self.monitor.standing().departure else { continue };
+
+            let is_on_probation =
+                repaired_at.is_some_and(|at| at.elapsed() < self.policy.tick * PROBATION_TICKS);
+            if let Some(reason) = self.reason_to_stop(departure, is_on_probation) {
+                return self.stop_and_wait(reason).await;
+            }
+            if self.read_slowly(|replica| replica.takes_snapshots()).await == Some(false) {
+                return self.stop_and_wait(Stopped::Diverged { node, index: Index(index) }).await;
+            }
+
+            error!(%node, %index, "this node's state is not the confirmed one; it serves nothing until it has a peer's");
+            tokio::select! {
+                biased;
+                () = self.avoid_leadership() => {}
+                () = self.end_disputes(), if self.policy.adopts => {}
+                () = self.announce_if_rolled_back() => {}
+                () = self.replace_state(departure) => {}
+            }
+            if !departure.is_overruled {
+                repaired_at = Some(Instant::now());
+            }
+        }
+    }
+
+    async fn until_caught_up_or_stuck(&self) {
+        loop {
+            let applied = self.raft.progress().borrow().applied;
+            let has_caught_up =
+                timeout(self.policy.tick * TICKS_PER_COMPARISON, self.until_caught_up()).await.is_ok();
+            // The other members may run the same release, and have stopped already.
+            if has_caught_up || self.raft.progress().borrow().applied == applied {
+                return;
+            }
+        }
+    }
+
+    /// Returns why a repair would not help, or would only hide a faulty release.
+    fn reason_to_stop(&self, departure: Departure, is_on_probation: bool) -> Option<Stopped> {
+        let is_alone =
+            self.monitor.standing().count.as_ref().is_some_and(|it| it.voters == [self.raft.id().0]);
+        let is_excused = self.policy.adopts || departure.is_overruled;
+        let is_release_wrong = !self.has_started.get() && !departure.is_inherited;
+        if !is_alone && (is_excused || !(is_release_wrong || is_on_probation)) {
+            return None;
+        }
+
+        let index = Index(departure.index);
+        let is_own_past =
+            !self.has_started.get() && (is_alone || (self.has_run_before && departure.is_in_replay));
+        Some(match (is_alone && self.policy.adopts, is_own_past) {
+            (true, _) => Stopped::Incompatible {
+                why: format!(
+                    "it does not reproduce the state at index {index}, and has no peer to adopt it from. Start the \
+                     release that has computed that state once with `adopt_confirmed_state(true)` and shut it down, \
+                     which saves the state"
+                ),
+            },
+            (false, true) => Stopped::StateChanged { index: Some(index) },
+            (false, false) => Stopped::Diverged { node: self.raft.id(), index },
+        })
+    }
+
+    /// Hands leadership to a member with the confirmed state, because replies come from the leader. Never returns.
+    async fn avoid_leadership(&self) {
+        for attempt in 0_u32.. {
+            self.until_leading().await;
+            let sources = self.sources();
+            if let Some(successor) = sources.get(attempt as usize % sources.len().max(1)) {
+                let _repeated = self.raft.transfer_leadership(Some(*successor)).await;
+            }
+
+            // The successor may have departed too, and hand it back.
+            sleep(self.policy.tick * attempt.min(TICKS_PER_COMPARISON)).await;
+        }
+    }
+
+    async fn until_leading(&self) {
+        loop {
+            let changed = self.raft.leader_changed();
+            if self.term_as_leader().is_some() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// In a rollback, stops the newer release from proposing more commands that this one cannot decode. Never returns.
+    async fn announce_if_rolled_back(&self) {
+        if self.policy.adopts && self.release <= self.monitor.version() {
+            self.announce().await;
+        }
+        pending::<()>().await;
+    }
+
+    /// Returns once the state has been replaced, by a repair or by the leader's snapshot.
+    async fn replace_state(&self, departure: Departure) {
+        let node = self.raft.id();
+        let restores = self.monitor.standing().restores;
+        self.set_state_aside(departure.index).await;
+
+        let mut waiting_since = Instant::now();
+        for attempt in 1.. {
+            let current = self.monitor.standing().clone();
+            let Some(Departure { index, .. }) = current.departure.filter(|_| current.restores == restores)
+            else {
+                return info!(%node, "this node's state was replaced by the confirmed one");
+            };
+
+            self.move_past_own_snapshot().await;
+            let Err(error) = self.raft.replace_state(self.sources(), Index(index)).await else {
+                // Whatever has kept it from taking effect may do so again.
+                sleep(self.policy.tick / 10).await;
+                continue;
+            };
+            warn!(%node, %error, "{}", self.repair_problem());
+            if self.policy.adopts && waiting_since.elapsed() >= self.policy.tick * TICKS_BEFORE_CHOICE {
+                self.choose_remaining_state().await;
+                waiting_since = Instant::now();
+            }
+
+            let is_overruled = self.monitor.until(|it| (it.departure != current.departure).then_some(()));
+            let _retries = timeout(self.policy.tick * attempt.min(TICKS_PER_COMPARISON), is_overruled).await;
+        }
+    }
+
+    /// The store takes only a snapshot that is newer than its own, and no peer has one if the log ends there.
+    async fn move_past_own_snapshot(&self) {
+        if self.raft.status().await.is_ok_and(|status| status.raft.snapshot.index >= status.raft.commit) {
+            let _repeated = self.raft.propose(Control::Compare(())).await;
+            let _until_applied = self.raft.read(|_| ()).await;
+        }
+    }
+
+    /// Halfway through a rollback, the two releases tie, and this node has no state to vote with. Never returns.
+    async fn end_disputes(&self) {
+        loop {
+            self.monitor.until(|standing| standing.is_disputed().then_some(())).await;
+            let is_settled = self.monitor.until(|standing| (!standing.is_disputed()).then_some(()));
+            if timeout(self.policy.tick, is_settled).await.is_err() {
+                self.choose_remaining_state().await;
+            }
+        }
+    }
+
+    /// In a rollback, the members that can reproduce the confirmed state may no longer be a majority. Keeps the state of
+    /// one that has not departed from it.
+    async fn choose_remaining_state(&self) {
+        let count = self.monitor.standing().count.clone().filter(|count| count.hold.is_none());
+        let reports = count.iter().flat_map(|count| &count.open).flat_map(|comparison| &comparison.reports);
+        let members = reports.filter(|report| report.hash.is_some()).map(|report| NodeId(report.node));
+
+        // Replies have come from the leader.
+        let leader = self.raft.leadership().borrow().leader;
+        let Some(member) = members.max_by_key(|member| Some(*member) == leader) else { return };
+
+        if let Err(error) = self.keep_state_unless_departed(member).await {
+            warn!(node = %self.raft.id(), %error, "the state of node {member} could not be adopted");
+        }
+    }
+
+    /// Returns the other members that have had the confirmed state.
+    fn sources(&self) -> Vec<NodeId> {
+        let members = self.monitor.standing().count.as_ref().map(|count| count.confirmed.members.clone());
+        members.into_iter().flatten().map(NodeId).filter(|member| *member != self.raft.id()).collect()
+    }
+
+    pub(super) fn repair_problem(&self) -> String {
+        let sources: Vec<_> = self.sources().iter().map(ToString::to_string).collect();
+        format!(
+            "this node's state is not the confirmed one, and it waits for a snapshot from one of the nodes [{}]. If \
+             they were rolled back too, start one with the release that has computed that state, and roll it back once \
+             the others are ready. If most members are lost, call `keep_state` on one that serves",
+            sources.join(", ")
+        )
+    }
+
+    /// On a node that has gone on with another state than was confirmed, makes sure that no start replays that past.
+    pub(super) async fn leave_the_past(&self) {
+        self.guard.drop_log_through(self.raft.progress().borrow().applied);
+        if let Err(error) = self.raft.snapshot().await {
+            warn!(node = %self.raft.id(), %error, "cannot save this node's state, so its next start may fail");
+        }
+    }
+}

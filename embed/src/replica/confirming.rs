@@ -1,0 +1,271 @@
+//! Hashes the state at each comparison, and checks it against what the members confirm (decision 51).
+
+use quorate_core::{Index, LogId, Run, StateMachine};
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use super::{Control, Keep, Replica};
+use crate::{
+    confirm::{Count, Hold, Matched, Report},
+    format::{hash::StateHash, markers::CONTROL},
+    members::RaftMembers,
+};
+
+/// What a node has chosen to do about differing states.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Checks {
+    /// Whether it hashes its state at comparisons. Otherwise it abstains.
+    pub(crate) compares: bool,
+    /// Whether it gives up a state that is not the confirmed one.
+    pub(crate) enforces: bool,
+    /// See [`Builder::adopt_confirmed_state`](crate::Builder::adopt_confirmed_state).
+    pub(crate) adopts: bool,
+    /// Commands are refused once their entries have this size since the oldest open comparison.
+    pub(crate) max_unconfirmed: u64,
+}
+
+impl Checks {
+    pub(super) const DEFAULT: Self =
+        Self { compares: true, enforces: true, adopts: false, max_unconfirmed: u64::MAX };
+}
+
+impl<M: StateMachine> Replica<M> {
+    // ---- entries ----
+
+    pub(super) fn begin_confirming(&mut self, index: Index, members: &RaftMembers) {
+        self.count = Some(Count::default());
+        self.monitor.set_changed_at(index.0);
+        self.follow_members(index, members);
+        self.compare(index);
+    }
+
+    pub(super) fn follow_members(&mut self, index: Index, members: &RaftMembers) {
+        self.change_count(|count| count.set_members(index.0, &members.voters, &members.learners));
+    }
+
+    pub(super) fn compare(&mut self, index: Index) {
+        match &mut self.count {
+            Some(count) => {
+                count.compare(index.0);
+                self.hash_for(index);
+            }
+            // Before the gate, the runtime compares the hashes.
+            None => self.compare_at = index,
+        }
+    }
+
+    pub(super) fn count_report(&mut self, report: Report) {
+        self.change_count(|count| count.report(report));
+    }
+
+    pub(super) fn count_match(&mut self, matched: Matched) {
+        if let Some(count) = &mut self.count {
+            count.matched(matched);
+        }
+    }
+
+    pub(super) fn keep(&mut self, entry: LogId, Keep { member, may_have_departed }: Keep) {
+        if self.members.members.iter().any(|known| known.id == member) {
+            info!(index = %entry.index, "the state of node {member} is about to replace any other");
+            let index = entry.index.0;
+            self.hold(Hold { index, node: member, keeps_state: true, may_have_departed, ..Hold::default() });
+        }
+    }
+
+    pub(super) fn hold(&mut self, hold: Hold) {
+        let index = Index(hold.index);
+        if let Some(count) = &mut self.count {
+            count.hold(hold);
+            self.hash_for(index);
+        }
+    }
+
+    pub(super) fn current_hold(&self) -> Option<&Hold> {
+        self.count.as_ref()?.hold.as_ref()
+    }
+
+    /// Notes that a command of `bytes` may have changed the state.
+    pub(super) fn changed(&mut self, index: Index, bytes: usize) {
+        self.monitor.set_changed_at(index.0);
+        if self.count.as_ref().is_some_and(|count| !count.open.is_empty()) {
+            self.unconfirmed_bytes += bytes as u64;
+            self.monitor.is_full.set(self.unconfirmed_bytes > self.checks.max_unconfirmed);
+        }
+    }
+
+    /// Notes the latest confirmation that `entries` show. Checking that one is enough, so a replica that catches up
+    /// need not hash its state for each second of the past.
+    pub(super) fn skip_comparisons_in(&mut self, entries: &[Run]) {
+        for entry in entries.iter().flatten() {
+            if let [CONTROL, message @ ..] = entry.payload
+                && let Some(Control::Report(report)) = Control::read(message)
+            {
+                self.known_confirmation = self.known_confirmation.max(report.basis);
+            }
+        }
+    }
+
+    // ---- this replica's own state ----
+
+    /// Returns whether the state must not be shown, because it is not the confirmed one.
+    pub(crate) fn is_withdrawn(&self) -> bool {
+        self.monitor.is_withdrawn.get()
+    }
+
+    /// Hashes the state for the comparison that the current entry has opened.
+    fn hash_for(&mut self, index: Index) {
+        let Some(count) = self.count.as_ref().filter(|count| count.latest() == index.0) else { return };
+        let is_choice = count.chooser().is_some();
+
+        // A hand-written state machine has no versions, so its past may have had another hash.
+        let is_past =
+            index.0 < self.known_confirmation || !(self.is_typed() || self.monitor.has_caught_up.get());
+        if !is_choice && (is_past || self.monitor.is_withdrawn.get()) {
+            return;
+        }
+
+        if self.has_given_up {
+            return self.depart(index, true);
+        }
+
+        // A state machine may buffer its changes until it is flushed.
+        if let Err(error) = self.sessions.flush() {
+            self.error = Some(error.to_string());
+            return;
+        }
+
+        let hash = self.checks.compares.then(|| self.split_hash()).flatten();
+        self.monitor.standing().own.insert(index.0, hash);
+        self.monitor.hashed().compared = Some((index, hash));
+        self.compare_at = index;
+    }
+
+    /// Returns the hash for the runtime, which logs and counts differences. A replica at rest also checks itself by it.
+    pub(super) fn current_hash(&self) -> Option<StateHash> {
+        let last = self.last.map(|last| last.index);
+        let compared = self.monitor.hashed().compared.take().filter(|(index, _)| Some(*index) == last);
+        compared.map_or_else(
+            || {
+                let hash = self.split_hash();
+                self.check_at_rest(|| hash);
+                hash
+            },
+            |(_, hash)| hash,
+        )
+    }
+
+    pub(super) fn split_hash(&self) -> Option<StateHash> {
+        let began = Instant::now();
+        let hash = StateHash::of(|| self.machine().state_hash());
+        self.monitor.hashed().took = began.elapsed();
+        hash
+    }
+
+    /// Changes the count, and checks this replica if that has confirmed a comparison.
+    fn change_count(&mut self, change: impl FnOnce(&mut Count) -> bool) {
+        if !self.count.as_mut().is_some_and(change) {
+            return;
+        }
+        self.unconfirmed_bytes = 0;
+        self.monitor.is_full.set(false);
+
+        let index = self.count.as_ref().map_or(0, |count| count.confirmed.index);
+        let own = self.monitor.standing().own.remove(&index);
+        if let Some(own) = own {
+            self.check(own, true);
+        }
+    }
+
+    /// If nothing has changed since the last confirmation, checks `own` against it, and returns whether it matches.
+    pub(super) fn check_at_rest(&self, own: impl FnOnce() -> Option<StateHash>) -> Option<bool> {
+        let confirmed = self.count.as_ref()?.confirmed.index;
+        let is_at_rest = confirmed >= self.monitor.changed_at();
+
+        // The hash of a hand-written state machine is comparable only within a run. Nor could it be repaired alone.
+        let is_comparable = self.is_typed()
+            || (self.monitor.standing().matched == confirmed && self.members.members.len() > 1);
+        (is_at_rest && is_comparable && self.checks.compares).then(|| self.check(own(), false))
+    }
+
+    /// Compares `own` with the confirmed hash. `is_new` if that was only just confirmed.
+    fn check(&self, own: Option<StateHash>, is_new: bool) -> bool {
+        let Some(Count { confirmed, .. }) = &self.count else { return true };
+        let differs = own.zip(confirmed.hash).is_some_and(|(own, confirmed)| !own.matches(confirmed));
+
+        let was_arbitrary = self.monitor.standing().is_arbitrary;
+        let is_arbitrary = was_arbitrary || (differs && self.has_arbitrary_hash());
+        let is_chosen = is_new && confirmed.is_chosen;
+        if differs && !is_arbitrary {
+            self.depart(Index(confirmed.index), is_chosen);
+            return false;
+        }
+
+        let was_withdrawn = self.is_withdrawn();
+        self.monitor.update_standing(|standing| {
+            standing.is_arbitrary = is_arbitrary;
+            standing.matched = confirmed.index;
+            standing.is_witness = confirmed.hash.is_none() || (own.is_some() && !is_arbitrary);
+            standing.is_inherited = false;
+            // Any other replica that has departed must be repaired, even if later commands have hidden the difference.
+            standing.departure.take_if(|_| is_chosen || !self.checks.enforces);
+            self.monitor.is_withdrawn.set(standing.departure.is_some());
+        });
+        if was_withdrawn && !self.is_withdrawn() {
+            self.adapter.report_gap(self.machine());
+        }
+        true
+    }
+
+    pub(super) fn depart(&self, index: Index, is_overruled: bool) {
+        self.monitor.is_withdrawn.set(self.checks.enforces);
+        self.monitor.update_standing(|standing| {
+            standing.depart(index.0, !self.monitor.has_caught_up.get(), is_overruled);
+        });
+    }
+
+    /// Lets a node that adopts the confirmed state pass a command that its release cannot apply. It skips all others
+    /// until it has fetched a state.
+    pub(super) fn give_up_after_error(&mut self, index: Index) {
+        if self.checks.adopts
+            && self.checks.enforces
+            && self.count.is_some()
+            && let Some(error) = self.sessions.apply_error()
+        {
+            warn!(%index, %error, "this release cannot apply an entry, and will fetch the state from a peer");
+            self.has_given_up = true;
+            self.depart(index, false);
+        }
+    }
+
+    /// Starts again from a snapshot, which was confirmed.
+    pub(super) fn trust_snapshot(&mut self) {
+        self.has_given_up = false;
+        self.known_confirmation = 0;
+        self.unconfirmed_bytes = 0;
+        self.monitor.is_full.set(false);
+        self.monitor.is_withdrawn.set(false);
+
+        let mut standing = self.monitor.standing();
+        standing.own.clear();
+        standing.matched = 0;
+        standing.departure = None;
+        standing.is_inherited = false;
+        standing.restores += 1;
+    }
+
+    /// Returns the count as it is stored.
+    pub(super) fn stored_count(&self) -> Option<Count> {
+        self.count.clone().map(|count| Count { changed: self.monitor.changed_at(), ..count })
+    }
+
+    /// Tells the node what the count has become.
+    pub(super) fn publish_count(&self) {
+        let count = self.stored_count();
+        self.monitor.is_held.set(self.current_hold().is_some());
+        self.monitor.update_standing(|standing| {
+            let open = count.iter().flat_map(|count| &count.open);
+            standing.own.retain(|index, _| open.clone().any(|comparison| comparison.index == *index));
+            standing.count = count;
+        });
+    }
+}

@@ -1,0 +1,181 @@
+//! What the members' releases offer, and the switch to a new version after the gate (decision 52).
+
+use quorate_core::{Index, LogId, NodeId, StateMachine, Term};
+
+use super::{Release, Replica, control::EndHold};
+use crate::{
+    confirm::Hold,
+    error::Stopped,
+    format::{envelope::Envelope, names::Application},
+    state::Switch,
+};
+
+/// What a member says about the release that it runs. The tags are part of the log and snapshot formats.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct Announcement {
+    #[prost(uint64, tag = "1")]
+    pub(crate) node: u64,
+    /// The highest version whose migration it has rehearsed.
+    #[prost(uint32, tag = "2")]
+    pub(crate) offers: u32,
+    /// Whether a switch needs the operator's word.
+    #[prost(bool, tag = "3")]
+    pub(crate) is_manual: bool,
+    #[prost(message, required, tag = "4")]
+    application: Application,
+    /// The paths of the variants in its commands.
+    #[prost(string, repeated, tag = "5")]
+    variants: Vec<String>,
+}
+
+/// The replicated knowledge of the members' releases.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct Releases {
+    /// The names of the first release that announced itself, or of the last that has switched the version.
+    #[prost(message, optional, tag = "1")]
+    application: Option<Application>,
+    /// The latest of each member.
+    #[prost(message, repeated, tag = "2")]
+    announcements: Vec<Announcement>,
+    /// The variants of the last release that had the cluster's version. A rollback would return to it.
+    #[prost(string, repeated, tag = "3")]
+    variants_of_version: Vec<String>,
+}
+
+impl Releases {
+    fn of(&self, node: u64) -> Option<&Announcement> {
+        self.announcements.iter().find(|announcement| announcement.node == node)
+    }
+
+    /// Forgets the nodes that are not members.
+    pub(super) fn retain(&mut self, is_member: impl Fn(u64) -> bool) {
+        self.announcements.retain(|announcement| is_member(announcement.node));
+    }
+
+    pub(super) fn is_manual(&self) -> bool {
+        self.announcements.iter().any(|announcement| announcement.is_manual)
+    }
+}
+
+impl<M: StateMachine> Replica<M> {
+    /// Returns what this node must announce, unless the cluster knows it.
+    pub(super) fn due_announcement(
+        &self,
+        node: NodeId,
+        offers: u32,
+        is_manual: bool,
+    ) -> Option<Announcement> {
+        let application = self.names.application.clone();
+        let own = Announcement { node: node.0, offers, is_manual, application, variants: self.names.paths() };
+        (self.count.is_some() && self.is_typed() && self.releases.of(node.0) != Some(&own)).then_some(own)
+    }
+
+    pub(super) fn announce(&mut self, announcement: Announcement) {
+        let version = self.version();
+        let Releases { application, announcements, variants_of_version } = &mut self.releases;
+        let member = self.members.members.iter().find(|member| member.id == announcement.node);
+        let is_foreign =
+            application.as_ref().is_some_and(|bound| announcement.application.is_foreign_to(bound));
+        let Some(member) = member.filter(|_| self.count.is_some() && !is_foreign) else { return };
+
+        if Release::unpack(member.version).app <= version {
+            variants_of_version.clone_from(&announcement.variants);
+        }
+        application.get_or_insert_with(|| announcement.application.clone());
+        announcements.retain(|earlier| earlier.node != announcement.node);
+        announcements.push(announcement);
+
+        if let Err(foreign) = self.check_application() {
+            self.monitor.fail(foreign);
+        }
+        self.publish_variants();
+    }
+
+    /// Checks that the state belongs to this application.
+    pub(super) fn check_application(&self) -> Result<(), Stopped> {
+        match &self.releases.application {
+            Some(bound) if self.names.application.is_foreign_to(bound) => {
+                Err(Stopped::OtherApplication { names: [&bound.commands[..], &bound.fields].concat() })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Tells the node which of its variants it must not propose.
+    pub(super) fn publish_variants(&self) {
+        let members =
+            self.releases.announcements.iter().map(|member| (Some(NodeId(member.node)), &member.variants));
+        let previous =
+            (self.release().app > self.version()).then_some((None, &self.releases.variants_of_version));
+
+        let unknown = members.chain(previous).flat_map(|(member, known)| {
+            self.names.unknown_to(known).into_iter().map(move |variant| (member, variant))
+        });
+        self.monitor.set_unknown_variants(unknown.collect());
+    }
+
+    /// Returns the version that each member runs and has rehearsed. A node that is still joining may never succeed, so
+    /// it does not count.
+    pub(super) fn offers(&self) -> impl Iterator<Item = (NodeId, u32)> {
+        let members = self.members.members.iter().filter(|member| !self.members.joining.contains(&member.id));
+        members.map(|member| {
+            let offers = self.releases.of(member.id).map_or(1, |announcement| announcement.offers);
+            (NodeId(member.id), offers.min(Release::unpack(member.version).app))
+        })
+    }
+
+    /// Returns the highest version that all members offer, if it is a new one.
+    pub(super) fn offered_version(&self) -> Option<u32> {
+        self.offers().map(|(_, version)| version).min().filter(|version| *version > self.version())
+    }
+
+    pub(super) fn hold_for_switch(&mut self, entry: LogId, envelope: Option<Envelope>, node: u64) {
+        if self.current_hold().is_none()
+            && self.offered_version().is_some()
+            && self.releases.of(node).is_some()
+        {
+            let envelope = envelope.map(|envelope| envelope.seal(&[]).into()).unwrap_or_default();
+            self.hold(Hold { index: entry.index.0, term: entry.term.0, node, envelope, ..Hold::default() });
+        }
+    }
+
+    /// Returns why the switch to `version` would fail. During a hold, it tries exactly what [`Replica::end_hold`] does.
+    /// Otherwise the time comes from `envelope`.
+    pub(super) fn rehearse(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String> {
+        let hold = self.current_hold().filter(|hold| !hold.keeps_state);
+        let (entry, envelope) = hold.map_or((self.last.unwrap_or(LogId::ZERO), envelope), position_of);
+
+        let switch =
+            Switch { entry, envelope, versions: self.version() + 1..=version, applied_at: entry.index };
+        // During a hold, commands are waiting.
+        self.adapter.rehearse(self.machine(), switch, hold.is_none())
+    }
+
+    pub(super) fn end_hold(&mut self, index: Index, EndHold { hold, switch_to }: EndHold) {
+        let is_offered =
+            self.offered_version().is_some_and(|offered| (self.version() + 1..=offered).contains(&switch_to));
+        let Some(count) = &mut self.count else { return };
+        let Some(hold) = count.hold.clone().filter(|current| current.index == hold) else { return };
+        count.release();
+
+        let is_confirmed = count.confirmed.index >= hold.index;
+        if !is_offered || !is_confirmed || hold.keeps_state {
+            return;
+        }
+        count.obsolete = index.0;
+
+        let (entry, envelope) = position_of(&hold);
+        self.migrate(index, entry, envelope, switch_to);
+        let holder = self.releases.of(hold.node).cloned();
+        self.releases.application = holder.as_ref().map(|holder| holder.application.clone());
+        self.releases.variants_of_version = holder.map(|holder| holder.variants).unwrap_or_default();
+        self.publish_variants();
+        self.changed(index, 0);
+        self.compare(index);
+    }
+}
+
+/// Returns the entry that began a hold, and its envelope.
+fn position_of(hold: &Hold) -> (LogId, Option<Envelope>) {
+    (LogId::new(Term(hold.term), Index(hold.index)), Envelope::open(&hold.envelope).0)
+}

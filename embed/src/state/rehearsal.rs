@@ -1,0 +1,61 @@
+//! Tries what a release would do to a state, before it does (decision 52).
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use super::{
+    Switch, Timeline, Typed,
+    adapter::{Adapter as _, Target},
+    executor::Executor,
+};
+use crate::format::{codec, printable, values::has_lost_values};
+
+/// Migrates `copy`, which `executor` does not belong to. Returns why that fails.
+pub(super) fn migrate<S: Typed>(
+    executor: &Executor,
+    copy: &mut Target<S>,
+    switch: Switch,
+) -> Result<(), String> {
+    // A clone tells no node of its steps.
+    let mut executor = executor.clone();
+    check_timers::<S>(&executor.timeline, true)?;
+
+    catch_unwind(AssertUnwindSafe(|| executor.migrate::<S>(copy, switch))).map_err(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
+        format!("`migrate` panics: {}", printable(text.unwrap_or("no message")))
+    })?;
+    executor.error.map_or(Ok(()), Err)
+}
+
+/// Migrates a second copy, and checks that the result equals `migrated`. Its hash maps must have other orders.
+pub(super) fn repeat<S: Typed>(
+    executor: &Executor,
+    mut copy: Target<S>,
+    switch: Switch,
+    migrated: &Target<S>,
+) -> Result<(), String> {
+    let hash_of = |state| {
+        let mut found = None;
+        S::PrivateAdapter::inspect(state, |_, hash| found = hash).map(|()| found)
+    };
+
+    migrate::<S>(executor, &mut copy, switch)?;
+    if hash_of(&copy)? == hash_of(migrated)? {
+        return Ok(());
+    }
+    Err("`migrate` is not deterministic; it may depend on the order of a `HashMap` or `HashSet`".into())
+}
+
+/// Checks that each pending timer's command decodes, and with `wholly` that it loses no value.
+pub(super) fn check_timers<S: Typed>(timeline: &Timeline, wholly: bool) -> Result<(), String> {
+    for stored in timeline.commands() {
+        let command: S::Command = codec::decode(stored)
+            .map_err(|error| format!("it cannot decode the command of a pending timer ({error})"))?;
+
+        if wholly && codec::encode(&command).is_ok_and(|again| has_lost_values(stored, &again)) {
+            return Err(
+                "the command of a pending timer loses a value, because a field was renamed or removed".into(),
+            );
+        }
+    }
+    Ok(())
+}
