@@ -88,14 +88,16 @@ class Cluster:
         # The possible balances of the accounts that get no more deposits.
         self.balances: dict[str, set[int]] = {}
 
-    def start(self, node: int, binary: str) -> None:
-        settings = {
+    def settings(self, node: int) -> dict[str, str]:
+        return {
             "DATA": str(self.folder / str(node)),
             "ADDRESS": self.addresses[node],
             "PEERS": ",".join(self.addresses),
             "QUORATE_SECRET": self.secret,
         }
-        process = Process(binary, settings, self.folder / f"node-{node + 1}-run-{len(self.started)}.log")
+
+    def start(self, node: int, binary: str) -> None:
+        process = Process(binary, self.settings(node), self.folder / f"node-{node + 1}-run-{len(self.started)}.log")
         self.binaries[node] = binary
         self.running[node] = process
         self.started.append(process)
@@ -170,6 +172,18 @@ def exercise(cluster: Cluster) -> None:
         expect("a snapshot was installed", "snapshot installed" in cluster.running[node].log.read_text(), True)
 
 
+def refuse_rollback(cluster: Cluster, old: str, new: str) -> None:
+    """Checks that the old release says why it cannot run in an upgraded cluster, and harms nothing."""
+    cluster.end(0, kill=False)
+    ended = subprocess.run(
+        [old], env=os.environ | cluster.settings(0), input=b"", capture_output=True, timeout=TIMEOUT_SECONDS, check=False
+    )
+    expect("the old release fails", ended.returncode != 0, True)
+    expect("its error asks for an upgrade", b"upgrade" in ended.stderr, True)
+    cluster.start(0, new)
+    cluster.check("node 1 refused a late rollback")
+
+
 def upgrade(cluster: Cluster, old: str, new: str) -> None:
     for node in NODES:
         cluster.start(node, old)
@@ -187,6 +201,7 @@ def upgrade(cluster: Cluster, old: str, new: str) -> None:
         cluster.check(f"node {node + 1} upgraded again")
     cluster.restart(2, new, kill=False)
     cluster.check("node 3 upgraded after a stop")
+    refuse_rollback(cluster, old, new)
     for process in cluster.running.values():
         process.ending.set()
     for process in cluster.running.values():

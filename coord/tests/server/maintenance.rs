@@ -6,7 +6,7 @@ use quorate_coord::{
     machine::{Command, Machine},
     pb::etcdserverpb::{
         AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest,
-        DowngradeRequest, MoveLeaderRequest, StatusRequest, alarm_request::AlarmAction,
+        DowngradeRequest, MoveLeaderRequest, SnapshotRequest, StatusRequest, alarm_request::AlarmAction,
         downgrade_request::DowngradeAction,
     },
     server::Member,
@@ -113,6 +113,15 @@ async fn divergence_raises_an_alarm_for_the_minority_replica() {
     assert_eq!(raised(&nodes[&1], AlarmType::Corrupt).await, [2]);
     is(&kv.put(put("a", "")).await.unwrap_err(), Code::DataLoss, "etcdserver: corrupt cluster");
     kv.range(get("a")).await.unwrap();
+
+    // Only the majority's state is stored or backed up.
+    assert_eq!(raised(&nodes[&2], AlarmType::Corrupt).await, [2]);
+    let refused = nodes[&2].node.snapshot().await.unwrap_err();
+    assert!(refused.to_string().contains("may be corrupt"), "{refused}");
+    let refused = nodes[&2].maintenance().await.snapshot(SnapshotRequest {}).await.unwrap_err();
+    assert_eq!(refused.code(), Code::DataLoss);
+    until_some("a snapshot", async || nodes[&1].node.snapshot().await.ok()).await;
+
     alarm(&nodes[&1], AlarmAction::Deactivate, 2, AlarmType::Corrupt).await;
     kv.put(put("a", "")).await.unwrap();
     stop(nodes).await;

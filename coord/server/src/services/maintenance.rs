@@ -150,6 +150,9 @@ impl Maintenance for Context {
             FreezeError::Read(error) => of_read(&error),
             FreezeError::Unsupported => Status::internal(format!("quorate: {error}")),
         })?;
+        let approved = self.node.approve_backup(snapshot.last.index).await;
+        approved.map_err(|why| Status::data_loss(format!("quorate: {why}")))?;
+
         let identity = Identity { cluster: self.cluster.id.into(), node: self.node.id() };
         let archive = ArchiveHeader { identity, group: self.node.group(), snapshot };
         Ok(Response::new(snapshot::send(frozen, archive, self.header(0), padded, permit)))

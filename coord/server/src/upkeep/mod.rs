@@ -9,11 +9,13 @@
 //! | `view` | Samples the state for `alarms` when it changes | Every node |
 //! | `address_cache` | Stores the last known member addresses in a file | |
 //! | `alarms` | Raises NOSPACE and CORRUPT | Any node |
+//! | `guard` | Refuses to store or send a state that may be corrupt | Every node |
 //! | `compaction` | Compacts old revisions | The leader |
 
 mod address_cache;
 mod alarms;
 mod compaction;
+mod guard;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -197,6 +199,11 @@ impl Upkeep {
         let mut tasks = JoinSet::new();
         let (views, view) = watch::channel(None);
         tasks.spawn(view::observe(ctx.clone(), views));
+
+        let guard = guard::Guard::new(node, view.clone());
+        node.guard_snapshots(guard.clone());
+        tasks.spawn(guard.follow_alarms());
+
         tasks.spawn(alarms::watch_space(ctx.clone(), quota_bytes, view));
         tasks.spawn(alarms::watch_replicas(ctx.clone()));
         if let Some(compaction) = auto_compaction {
