@@ -17,7 +17,7 @@ use super::{clock, code, progress_bar, silence_panics, write_page, write_schedul
 
 /// The workloads that run nodes of the `quorate` crate.
 const EMBED_WORKLOADS: &[&str] =
-    &["formation", "upgrade", "learner", "divergence", "restore", "timers", "tables", "server"];
+    &["formation", "upgrade", "learner", "divergence", "restore", "rollback", "timers", "tables", "server"];
 
 #[derive(clap::Args)]
 pub(crate) struct Args {

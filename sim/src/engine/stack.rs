@@ -37,6 +37,7 @@ impl Stack {
                     | "learner"
                     | "divergence"
                     | "restore"
+                    | "rollback"
                     | "timers"
                     | "tables"
                     | "server"

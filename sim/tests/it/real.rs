@@ -70,9 +70,16 @@ fn upgrades_are_reproducible_and_reach_their_paths() {
 
 #[test]
 fn learners_and_divergence_are_reproducible_and_reach_their_paths() {
-    for (name, count) in [("learner", "learners promoted"), ("divergence", "stops for a corrupt state")] {
-        check_workload(name, short(0), 3, [count, "self-replacements", Count::Acknowledged.name()]);
-    }
+    let acknowledged = Count::Acknowledged.name();
+    check_workload("learner", short(0), 3, ["learners promoted", "self-replacements", acknowledged]);
+    let counts = ["corrupt states repaired", "stops for a corrupt state", acknowledged];
+    check_workload("divergence", Options::new(0), 3, counts);
+}
+
+#[test]
+fn rollbacks_are_reproducible_and_reach_their_paths() {
+    let counts = ["confirmed states checked", "stops of a faulty release", "rollbacks that needed a step"];
+    check_workload("rollback", Options::new(0), 9, counts);
 }
 
 #[test]
@@ -83,7 +90,7 @@ fn restores_are_reproducible_and_reach_their_paths() {
 #[test]
 fn timers_are_reproducible_and_reach_their_paths() {
     let counts = ["gaps of slow subscribers", "gaps at snapshots", "fenced commands refused"];
-    check_workload("timers", Options::new(0), 5, counts);
+    check_workload("timers", Options::new(0), 9, counts);
 }
 
 #[test]

@@ -87,7 +87,7 @@ pub(super) async fn use_every_node(world: &World) {
 }
 
 /// Returns whether the deposit was acknowledged.
-async fn deposit(world: &World, running: &Running) -> bool {
+pub(super) async fn deposit(world: &World, running: &Running) -> bool {
     let (number, least) = {
         let mut ledger = lock(&world.ledger);
         ledger.deposits += 1;

@@ -1,16 +1,18 @@
-//! The `divergence` workload: the state of one host changes in memory, and that host alone must stop.
+//! The `divergence` workload: the state of one host changes in memory. That host alone must repair itself, or stop.
 
 use std::sync::Arc;
 
 use quorate::{Health, Role};
 
 use super::{
+    REPAIRED,
     hosts::{Running, World},
+    node::AnyNode,
     operator::POLL,
     releases::First,
 };
 use crate::{
-    real::env::{lock, sleep},
+    real::env::{Process, lock, sleep},
     rng::Purpose,
 };
 
@@ -25,10 +27,21 @@ pub(super) async fn corrupt(world: Arc<World>, slot: usize) {
         world.run.note(|| format!("the state of slot {slot} is corrupted"));
         lock(host).may_have_diverged = true;
         process.ended.unless(node.typed::<First>().read_stale(|state| state.is_corrupt.set(true))).await;
+        world.run.spawn(count_repair(world.clone(), node, process));
     }
     while is_corrupt(&world, slot).await != Some(false) {
         sleep(POLL).await;
     }
+}
+
+/// Counts a repair if the node serves the right state again before its process ends.
+async fn count_repair(world: Arc<World>, node: AnyNode, process: Arc<Process>) {
+    let is_repaired = async {
+        while node.typed::<First>().read(|state| state.is_corrupt.get()).await.unwrap_or(true) {
+            sleep(POLL).await;
+        }
+    };
+    world.run.add_named(REPAIRED, process.ended.unless(is_repaired).await.is_some().into());
 }
 
 /// Returns `None` if the host does not serve.

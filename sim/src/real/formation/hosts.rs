@@ -20,6 +20,7 @@ use super::{
     port::{Port, Ports},
     releases::Release,
     restore::Restore,
+    rollback::{self, Rollback},
     rollout::Rollout,
     splits::{self, Archive},
     state_dir::with_state_of,
@@ -42,6 +43,7 @@ pub(super) struct World {
     pub(super) history: Mutex<History>,
     pub(super) ledger: Mutex<Ledger>,
     pub(super) rollout: Mutex<Rollout>,
+    pub(super) rollback: Mutex<Rollback>,
     pub(super) ambushes: Mutex<Rng>,
     pub(super) restore: Mutex<Option<Restore>>,
     /// The slots whose wall clocks are ahead for a while.
@@ -126,6 +128,7 @@ impl World {
             history: Mutex::new(History::new(run, &plan)),
             ledger: Mutex::default(),
             rollout: Mutex::default(),
+            rollback: Mutex::default(),
             ambushes: Mutex::new(run.rng(Purpose::Faults)),
             restore: Mutex::default(),
             fast_clocks: Mutex::default(),
@@ -316,7 +319,8 @@ impl World {
             lock(&self.rollout).holdouts.remove(&key);
         }
 
-        let mut builder = self.builder(&host.server, process, address, peers);
+        let adopts = lock(&self.rollback).adopts(slot);
+        let mut builder = self.builder(&host.server, process, address, peers).adopt_confirmed_state(adopts);
         if let Some(file) = lock(&self.restore).as_ref().and_then(|restore| restore.file_for(slot)) {
             builder = builder.restore(file);
         }
@@ -328,7 +332,7 @@ impl World {
         let node =
             match process.terminate.unless((self.launch)(builder, release, slot, process.clone())).await {
                 Some(Ok(node)) => node,
-                Some(Err(error)) => return self.failed(slot, process, &error),
+                Some(Err(error)) => return self.failed(slot, release, process, &error),
                 None => return,
             };
 
@@ -348,7 +352,7 @@ impl World {
         node.shutdown().await;
         match node.stopped().await {
             Stopped::Runtime(stopped) if matches!(stopped.why, StopReason::Shutdown) => {}
-            stopped => self.failed(slot, process, &stopped.into()),
+            stopped => self.failed(slot, release, process, &stopped.into()),
         }
     }
 
@@ -383,12 +387,16 @@ impl World {
     }
 
     /// Checks that an injected fault explains why a node has stopped.
-    fn failed(&self, slot: usize, process: &Process, error: &Error) {
+    fn failed(&self, slot: usize, release: Release, process: &Process, error: &Error) {
         if !process.is_alive() {
             return;
         }
         let what = format!("slot {slot} fails: {error}");
         self.run.note(|| what.clone());
+        if rollback::explains(self, slot, release, error) {
+            return;
+        }
+
         let is_intact = lock(&self.history).intact(slot).is_some();
         let is_lost = !is_intact && lock(&self.history).directory(slot).node().is_some();
         match error {
@@ -418,13 +426,10 @@ impl World {
             Error::Stopped(Stopped::Outdated { .. }) => self.outdated(slot, &what),
             Error::Start(why) if why.contains("the cluster has switched") => self.outdated(slot, &what),
             Error::Stopped(Stopped::Diverged { .. } | Stopped::StateChanged { .. }) => {
-                let mut host = lock(&self.hosts[slot].state);
-                if !host.may_have_diverged {
+                if !lock(&self.hosts[slot].state).may_have_diverged {
                     return self.run.fail("version", what);
                 }
                 self.run.add_named(DIVERGED, 1);
-                // The error says to start with an empty directory, but the supervisor may restart the node first.
-                host.mishap = self.run.rng(Purpose::Operator).chance(0.5).then_some(Mishap::Wipe);
             }
             _ if process.io_failed.is_set() => {}
             _ => self.run.fail("stop", what),

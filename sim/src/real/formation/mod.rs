@@ -12,7 +12,8 @@
 //! | `releases`, `bank` | the application; its clients and their checks |
 //! | `rollout` | upgrades hosts and rolls them back, and checks the switch |
 //! | `operator` | loses data, moves hosts, and repairs only what the nodes cannot |
-//! | `learner`, `divergence`, `restore` | the workloads of these names |
+//! | `learner`, `divergence`, `restore`, `rollback` | the workloads of these names |
+//! | `till` | the application of `rollback`, and its faulty releases |
 //! | `lab` | runs copies of the hosts' directories at other addresses |
 //! | `splits` | omits peers and restores backups, and checks that one cluster remains |
 //! | `service` | runs a user's service, or the `timers` or `tables` workload, on the same hosts |
@@ -33,12 +34,14 @@ mod plan;
 mod port;
 mod releases;
 mod restore;
+mod rollback;
 mod rollout;
 #[cfg(feature = "server")]
 pub(super) mod server;
 pub(crate) mod service;
 mod splits;
 mod state_dir;
+mod till;
 
 use std::{sync::Arc, time::Duration};
 
@@ -66,6 +69,7 @@ const SWITCHES: &str = "versions switched during faults";
 const ROLLBACKS: &str = "hosts rolled back";
 const OUTDATED: &str = "old releases refused";
 const DIVERGED: &str = "stops for a corrupt state";
+const REPAIRED: &str = "corrupt states repaired";
 const TOO_EARLY: &str = "commands before their version";
 const STATES_LOST: &str = "tables deleted or rolled back";
 const STATES_DAMAGED: &str = "damaged tables found";
@@ -78,6 +82,9 @@ pub(super) fn run(options: &Options, trace: Trace) -> (Result<Report, Violation>
         Some("learner") => Plan::for_learner(options),
         Some("divergence") => Plan::for_divergence(options),
         Some("restore") => Plan::for_restore(options),
+        Some("rollback") => {
+            return simulate(options.seed, trace, |run| rollback::play(run, Plan::for_rollback(options)));
+        }
         _ => Plan::draw(options),
     };
     simulate(options.seed, trace, |run| play(run, plan))

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_runtime_tokio::SnapshotPolicy;
 
+use super::{rollback::BadRelease, till::Defect};
 use crate::{
     Options, Profile, Without,
     real::env::Fault,
@@ -13,6 +14,9 @@ use crate::{
 /// The default length of the fault phase, in µs.
 const DURATION: u64 = 20_000_000;
 const SERVICE_DURATION: u64 = 15_000_000;
+
+/// The founders of the `rollback` workload have this long to form their cluster before a host joins, in µs.
+const JOINERS_AFTER: u64 = 5_000_000;
 
 /// Times are in µs.
 #[derive(Debug)]
@@ -52,6 +56,7 @@ pub(super) struct Plan {
     pub(super) learner: Option<usize>,
     /// The host whose state is corrupted in memory.
     pub(super) diverges: Option<usize>,
+    pub(super) bad_release: Option<BadRelease>,
     /// Whether the faults begin with the restore of a backup.
     pub(super) restores: bool,
     /// Whether most wall clocks are ahead for a moment, after which the operator resets the service's clock.
@@ -189,6 +194,7 @@ impl Plan {
             victim: None,
             learner: None,
             diverges: None,
+            bad_release: None,
             restores: false,
             clocks_jump: false,
         }
@@ -232,9 +238,26 @@ impl Plan {
         let mut plan =
             Self::for_service(&Options { nodes: options.nodes.max(Some(3)), ..options.clone() }, false);
         plan.troubles.retain(|trouble| *trouble != Trouble::Wipe);
-        // A corrupt leader's snapshot would spread its state.
-        plan.snapshots.keep_entries = u64::MAX;
         Self { diverges: Some(Rng::new(options.seed, Purpose::Rare).index(plan.founders)), ..plan }
+    }
+
+    /// Draws a faulty release, and the founders and joiners that get it.
+    pub(super) fn for_rollback(options: &Options) -> Self {
+        let rng = &mut Rng::new(options.seed, Purpose::Rare);
+        let defect = rng.pick(&Defect::ALL);
+
+        // A sole voter confirms whatever its memory holds.
+        let fewest = if defect == Defect::CorruptMemory { 3 } else { 1 };
+        let founders = options.nodes.unwrap_or(rng.pick(&[1, 2, 3, 3, 3, 5])).max(fewest);
+        let mut plan = Self::for_service(&Options { nodes: Some(founders), ..options.clone() }, false);
+
+        if plan.founders <= 3 && !options.without.contains(&Without::Changes) {
+            let joiners = rng.pick(&[0, 1, 2, 2]);
+            plan.starts.extend((0..joiners).map(|_| JOINERS_AFTER + rng.below(plan.duration)));
+        }
+        let (hosts, count) = (plan.starts.len(), 1 + rng.index(plan.starts.len() + 1));
+        let slots = rng.sample(hosts, count.min(hosts));
+        Self { bad_release: Some(BadRelease { defect, slots }), lists_grow: false, wrong_clock: None, ..plan }
     }
 
     /// Draws the settings for a restore, during which hosts crash but lose no data.

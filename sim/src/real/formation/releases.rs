@@ -5,7 +5,7 @@ use std::cell::Cell;
 use quorate::{App, Builder, Error};
 use serde::{Deserialize, Serialize};
 
-use super::node::AnyNode;
+use super::{node::AnyNode, till};
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) enum Release {
@@ -105,6 +105,9 @@ pub(super) async fn start(builder: Builder, release: Release, slot: usize) -> Re
 
 /// Makes a deposit. The second release makes every third one as a transfer.
 pub(super) async fn deposit(node: &AnyNode, number: u64) -> Result<usize, Error> {
+    if let Some(till) = till::of(node) {
+        return till.deposit(number).await;
+    }
     if node.is::<First>() {
         return node.typed::<First>().propose(FirstCommand::Deposit(number)).await;
     }
@@ -113,6 +116,9 @@ pub(super) async fn deposit(node: &AnyNode, number: u64) -> Result<usize, Error>
 }
 
 pub(super) async fn read(node: &AnyNode) -> Result<Second, Error> {
+    if let Some(till) = till::of(node) {
+        return Ok(Second { founder: 0, deposits: till.deposits().await?, migrations: Vec::new(), later: 0 });
+    }
     if node.is::<First>() {
         return node.typed::<First>().read(First::clone).await.map(Second::from);
     }

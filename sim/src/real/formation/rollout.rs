@@ -90,7 +90,7 @@ pub(super) async fn until_switched(world: &World, version: u32) {
 }
 
 /// Restarts a host with `release`, gracefully or not.
-fn install(world: &World, slot: usize, release: Release, rng: &mut Rng) {
+pub(super) fn install(world: &World, slot: usize, release: Release, rng: &mut Rng) {
     let host = &world.hosts[slot];
     if std::mem::replace(&mut lock(&host.state).release, release) == release {
         return;
