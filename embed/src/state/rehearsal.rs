@@ -42,7 +42,7 @@ pub(super) fn repeat<S: Typed>(
     if hash_of(&copy)? == hash_of(migrated)? {
         return Ok(());
     }
-    Err("`migrate` is not deterministic; it may depend on the order of a `HashMap` or `HashSet`".into())
+    Err("`migrate` is not deterministic; it may depend on the order of a hash map or set".into())
 }
 
 /// Checks that each pending timer's command decodes, and with `wholly` that it loses no value.
