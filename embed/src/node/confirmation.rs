@@ -68,7 +68,7 @@ impl NodeShared {
             }
 
             if !has_quorum || !before.has_compared_since(at.0 + 1) {
-                has_quorum = self.open_comparison().await;
+                has_quorum = self.open_comparison_after(at).await;
             }
             if has_quorum && let Ok(result) = timeout(patience, self.monitor.until(verdict)).await {
                 return result;
@@ -86,7 +86,7 @@ impl NodeShared {
     }
 
     /// Returns `false` if the cluster commits nothing. An overload or an election only delays the comparison.
-    async fn open_comparison(&self) -> bool {
+    async fn open_comparison_after(&self, at: Index) -> bool {
         loop {
             let commit = self.raft.progress().borrow().commit;
             if self.raft.propose(Control::Compare(())).await.is_ok() {
@@ -96,6 +96,12 @@ impl NodeShared {
             sleep(self.policy.tick).await;
             if self.raft.progress().borrow().commit == commit {
                 return false;
+            }
+
+            // The reply waits for the hash, which may take longer than any request.
+            let standing = self.monitor.standing();
+            if standing.has_compared_since(at.0 + 1) || standing.matched > at.0 {
+                return true;
             }
         }
     }

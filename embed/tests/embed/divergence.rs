@@ -386,7 +386,11 @@ async fn starts_when_hashing_outlasts_the_request_timeout() {
     let dir = tempfile::tempdir().unwrap();
     let builder =
         quorate::builder(dir.path()).config(|config| config.request_timeout = Duration::from_millis(200));
-    within(builder.start(Tally::<1>(Cell::new(SLOW)))).await.unwrap();
+    let node = within(builder.start(Tally::<0>(Cell::new(SLOW)))).await.unwrap();
+
+    // After a command, a snapshot needs a comparison of its own.
+    node.propose(()).await.unwrap();
+    within(node.raft().snapshot()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
