@@ -196,12 +196,13 @@ async fn roll_back(world: &World) {
                 return;
             }
 
-            // No node has the confirmed state, and each says to start another with the release that has computed it.
+            // No node has the confirmed state, and each says to start a voter with the release that has computed it.
             world.run.add_named(RETURNED, 1);
             is_hasty = false;
-            let slot = rng.pick(&bad_release(world).slots);
-            restart(world, slot, Release::Second);
-            let _may_be_another = timeout(2 * HOST_PATIENCE, until_all_serve(world)).await;
+            for slot in &bad_release(world).slots {
+                restart(world, *slot, Release::Second);
+            }
+            let _some_may_be_stuck = timeout(2 * HOST_PATIENCE, until_all_serve(world)).await;
             continue;
         };
 
