@@ -79,7 +79,7 @@ fn learners_and_divergence_are_reproducible_and_reach_their_paths() {
 #[test]
 fn rollbacks_are_reproducible_and_reach_their_paths() {
     let counts = ["confirmed states checked", "stops of a faulty release", "rollbacks that needed a step"];
-    check_workload("rollback", Options::new(0), 9, counts);
+    check_workload("rollback", Options::new(0), 13, counts);
 }
 
 #[test]
