@@ -12,6 +12,7 @@ use bytes::Bytes;
 use quorate::{
     App, Builder, Error, Node, Stopped,
     core::{Entry, Index, StateError, StateMachine},
+    members::Registry,
     testing::Cluster,
 };
 use serde::{Deserialize, Serialize};
@@ -193,6 +194,15 @@ async fn a_disputed_state_is_not_saved_and_gets_no_second_vote() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_does_not_finish_its_start_during_a_dispute() {
+    let mut cluster = start(|builder| builder).await;
+    start_dispute(&cluster).await;
+
+    let error = cluster.restart([0]).await.unwrap_err();
+    assert!(error.to_string().contains("no majority agrees"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn keep_state_ends_a_dispute_and_outlasts_a_restart() {
     let mut cluster = start(|builder| builder).await;
     let leader = cluster.leader().await;
@@ -249,6 +259,20 @@ async fn a_dispute_refuses_commands_before_the_disk_fills() {
         .await;
     node.keep_state(node.id()).await.unwrap();
     propose().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_new_member_may_not_vote_before_it_has_matched_a_confirmed_state() {
+    let site = Site::new(2);
+    let first = site.builder(0).peers([&site.addresses[0]]).start(Tally::<1>::default());
+    let first = within(first).await.unwrap();
+
+    let id = first.add_learner(&site.addresses[1]).await.unwrap();
+    let may_vote = async || first.raft().read(move |replica| replica.may_vote(id.0)).await.unwrap();
+    assert!(!may_vote().await);
+
+    let _learner = within(site.builder(1).start(Tally::<1>::default())).await.unwrap();
+    until(may_vote).await;
 }
 
 #[tokio::test]

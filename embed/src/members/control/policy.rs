@@ -280,6 +280,12 @@ mod tests {
     }
 
     #[test]
+    fn a_learner_that_has_never_answered_is_not_promoted() {
+        let status = leader(of(3, &[ChangeOp::AddLearner(NodeId(4))]), &[]);
+        assert_eq!(decide(Kind::Promote, 4, &status), Decision::Refuse(MembershipError::LearnerNotReady));
+    }
+
+    #[test]
     fn a_learner_is_promoted_only_once_it_is_proven() {
         let four = NodeId(4);
         assert_eq!(
