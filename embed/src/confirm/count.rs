@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::format::hash::StateHash;
 
-/// Older comparisons are dropped. So many are only open while no majority reports.
+/// The maximum number of open comparisons. It is reached only while no majority reports; the oldest are then dropped.
 const MAX_OPEN: usize = 64;
 
 /// The comparisons of a cluster. Every replica computes the same from the log, whatever its application's state is.

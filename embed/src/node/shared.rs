@@ -129,7 +129,7 @@ impl NodeShared {
         self.raft.shutdown().await;
     }
 
-    /// Stops the node, for a caller that has nothing to return then. Whoever awaits it also watches for the stop.
+    /// Stops the node and never returns. The caller must be cancelled when the node stops.
     pub(super) async fn stop_and_wait<T>(&self, reason: Stopped) -> T {
         self.stop(reason).await;
         pending().await

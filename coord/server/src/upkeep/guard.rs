@@ -30,7 +30,8 @@ pub(super) struct Guard {
 
 impl Guard {
     pub(super) fn new(node: &Node<Machine>, views: Views) -> Arc<Self> {
-        let (agreement, divergences) = (node.agreement(), node.divergences());
+        let agreement = node.agreement();
+        let divergences = node.divergences();
         Arc::new(Self { id: node.id(), agreement, divergences, views, accepted: 0.into() })
     }
 

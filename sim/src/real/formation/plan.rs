@@ -255,7 +255,8 @@ impl Plan {
             let joiners = rng.pick(&[0, 1, 2, 2]);
             plan.starts.extend((0..joiners).map(|_| JOINERS_AFTER + rng.below(plan.duration)));
         }
-        let (hosts, count) = (plan.starts.len(), 1 + rng.index(plan.starts.len() + 1));
+        let hosts = plan.starts.len();
+        let count = 1 + rng.index(hosts + 1);
         let slots = rng.sample(hosts, count.min(hosts));
         Self { bad_release: Some(BadRelease { defect, slots }), lists_grow: false, wrong_clock: None, ..plan }
     }

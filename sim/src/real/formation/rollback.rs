@@ -64,7 +64,8 @@ impl Rollback {
 
     fn confirm(&mut self, credits: Vec<u64>) -> Result<(), String> {
         if let Some(position) = self.confirmed.iter().zip(&credits).position(|(old, new)| old != new) {
-            let (old, new) = (self.confirmed[position], credits[position]);
+            let old = self.confirmed[position];
+            let new = credits[position];
             return Err(format!("credit {position} was confirmed as {old}, and is now {new}"));
         }
         if credits.len() > self.confirmed.len() {
@@ -153,7 +154,8 @@ async fn make_a_past(world: &World) {
 
 /// Gives the faulty release to its hosts, until the faults stop.
 async fn roll_out(world: Arc<World>) {
-    let (bad, mut rng) = (bad_release(&world), world.run.rng(Purpose::Operator));
+    let bad = bad_release(&world);
+    let mut rng = world.run.rng(Purpose::Operator);
     for joiner in bad.slots.iter().filter(|slot| **slot >= world.plan.founders) {
         rollout::install(&world, *joiner, Release::Second, &mut rng);
     }
