@@ -63,8 +63,8 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
-    /// Shows the entries that are about to be applied, so that work which they make obsolete can be skipped. A driver
-    /// need not call this.
+    /// Shows entries that are about to be applied, so that work which they make obsolete can be skipped. At a start,
+    /// they may not be committed. A driver need not call this.
     #[doc(hidden)]
     fn look_ahead(&mut self, _entries: &[Run]) {}
 

@@ -201,6 +201,7 @@ pub use types::{
 };
 #[doc(hidden)]
 pub use {
+    request::InitialState,
     snapshot::SnapshotGuard,
     types::{machine::AnyMachine, reply::AnyReply},
 };

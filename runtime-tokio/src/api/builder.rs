@@ -171,7 +171,15 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// Lets `guard` decide which states may be stored and sent.
+    /// Lets a node that has stopped wait only this long for a call of its state machine to return.
+    #[doc(hidden)]
+    pub const fn abandon_state_machine_after(mut self, patience: Duration) -> Self {
+        self.settings.abandon_after = Some(patience);
+        self
+    }
+
+    /// Lets `guard` decide which states may be stored and sent. The state machine is then also
+    /// [shown](StateMachine::look_ahead) its log at the start.
     #[doc(hidden)]
     pub fn guard_snapshots(mut self, guard: Arc<dyn SnapshotGuard>) -> Self {
         self.settings.guard = Some(guard);

@@ -14,7 +14,7 @@ use crate::telemetry::record::{DumpError, RecordingDump, RecordingStatus};
 use crate::{
     divergence::{Agreement, Divergence},
     feed::Feed,
-    request::{Retry, Shared, inbox::DriverStatus, pending::AdminOp},
+    request::{InitialState, Retry, Shared, inbox::DriverStatus, pending::AdminOp},
     snapshot::{SnapshotCounts, SnapshotGuard, SnapshotProgress},
     transport::BoxFuture,
     types::{
@@ -203,6 +203,21 @@ impl<S: StateMachine> Node<S> {
     #[doc(hidden)]
     pub fn replace_state(&self, sources: Vec<NodeId>, least: Index) -> BoxFuture<Result<(), String>> {
         Box::pin(self.shared().clone().replace_state(sources, least))
+    }
+
+    /// Takes a state in memory back to the node's own snapshot, or else to `initial`, and applies the log again.
+    ///
+    /// # Errors
+    /// If there is neither, which leaves the state as it was, or if the node stops.
+    #[doc(hidden)]
+    pub fn rebuild_state(&self, initial: Option<InitialState>) -> BoxFuture<Result<(), String>> {
+        Box::pin(self.shared().clone().rebuild_state(initial))
+    }
+
+    /// Adds to the metric of failed steps.
+    #[doc(hidden)]
+    pub fn count_failed_steps(&self, steps: u64) {
+        self.shared().meter.steps_failed(steps);
     }
 
     /// Releases unused store space, like [`Host::reclaim`](crate::Host::reclaim). This affects the whole

@@ -2,6 +2,7 @@
 
 use std::{
     num::NonZeroU64,
+    ops::RangeInclusive,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -9,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{Config, GroupId, Index, NodeId, Raft, Snapshot, driver::Screen};
+use quorate_core::{Config, GroupId, Index, NodeId, Raft, Run, Snapshot, driver::Screen};
 use tokio::{runtime::Handle, sync::oneshot};
 use tracing::{info, warn};
 
@@ -23,11 +24,11 @@ use crate::{
         snapshot_manager::SnapshotManager,
     },
     exec::{
-        serial::{Kind, ThreadUse},
-        thread::{Alive, track_threads},
+        serial::{self, Kind, ThreadUse},
+        thread::{Abandonable, Alive, track_threads},
     },
     host::{self, GroupSlot, Host, HostBuilder, Open, Opening, SlotError},
-    request::{Shared, Stamp, inbox::Limits},
+    request::{Shared, Stamp, feed_log::NodeLog, inbox::Limits, replace::LOAD_BYTES},
     snapshot::{SnapshotGuard, scrub::DEFAULT_SCRUB_INTERVAL},
     transport::BoxFuture,
     types::{
@@ -54,6 +55,7 @@ pub(super) struct Settings {
     pub(super) feed_bytes: usize,
     pub(super) compare_state_every: Option<NonZeroU64>,
     pub(super) stamp: Option<Stamp>,
+    pub(super) abandon_after: Option<Duration>,
     pub(super) guard: Option<Arc<dyn SnapshotGuard>>,
     pub(super) leader_preference: u8,
     /// The validation error from [`Builder::with_config`](crate::Builder::with_config), reported at start.
@@ -88,6 +90,7 @@ impl Settings {
             feed_bytes: DEFAULT_FEED_BYTES,
             compare_state_every: None,
             stamp: None,
+            abandon_after: None,
             guard: None,
             leader_preference: 0,
             config_error: None,
@@ -190,7 +193,11 @@ impl Settings {
 
         let quit = Arc::new(AtomicBool::new(false));
         let base = Snapshot { last: recovered.base, membership: recovered.base_membership.clone() };
-        let worker = apply::Applier::new(machine, base, shared.clone(), quit.clone(), alive.clone());
+        if base.last.index == Index(0) {
+            shared.origin.get_or_init(|| base.clone());
+        }
+        let (applying, abandon) = Abandonable::new(alive.clone());
+        let worker = apply::Applier::new(machine, base, shared.clone(), quit.clone(), applying);
         let name = || format!("quorate-{id}-apply-{group}");
         // A lone group gets a dedicated thread. Among thousands of groups most are idle, so they share a
         // pool.
@@ -206,6 +213,10 @@ impl Settings {
             at: recovered.snapshot.as_ref().map_or(recovered.base, |snapshot| snapshot.last),
             source: "the state machine panicked".into(),
         })??;
+        if shared.guard.get().is_some() {
+            Box::pin(show_log(&shared, &jobs, at.last.index.next()..=recovered.last)).await;
+        }
+
         let queues = host.shared.queues().ok_or(StartError::HostClosed)?;
         recovered.applied = at.last.index;
         shared.applied.store(at.last.index.0, Relaxed);
@@ -276,6 +287,7 @@ impl Settings {
             now,
             shutdown_timeout: self.shutdown_timeout,
             disk_stall_timeout: stall,
+            abandon: self.abandon_after.map(|patience| (patience, Box::new(abandon) as _)),
         });
         Ok((shared, driver))
     }
@@ -286,5 +298,17 @@ impl Settings {
             proposal_bytes: self.config.max_uncommitted_bytes,
             message_bytes: self.config.max_unpersisted_bytes,
         }
+    }
+}
+
+/// Shows the state machine the entries that it is going to replay.
+async fn show_log(shared: &Arc<Shared>, jobs: &serial::Sender<apply::Job>, mut range: RangeInclusive<Index>) {
+    let log = NodeLog::new(Arc::downgrade(shared));
+    while !range.is_empty()
+        && let Some(entries) = log.entries(range.clone(), LOAD_BYTES).await
+        && let Some(last) = entries.iter().last().map(Run::last)
+    {
+        range = last.next()..=*range.end();
+        drop(jobs.send(apply::Job::LookAhead(entries)));
     }
 }

@@ -1,6 +1,6 @@
 //! Dispatches the core's actions to the transport, the store and the apply worker.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use quorate_core::{Action, Apply, Event, Input, Run, driver::internal::Core};
 use tracing::debug;
@@ -164,6 +164,9 @@ impl Driver {
                     }
                     self.snapshots.rewinding(reader.info());
                 }
+                if matches!(&step, Rewind::Own(at, _) if at.last.index < self.raft.status().base.index) {
+                    return drop(answer.send(None));
+                }
                 self.submit_job(Job::Rewind(step, answer), false);
             }
             SnapshotEvent::Freeze(answer) => {
@@ -176,6 +179,10 @@ impl Driver {
 
     /// Runs the next step of log compaction, if one is possible.
     fn compact(&mut self) {
+        // The state machine is going to apply the log again.
+        if self.shared.is_replacing_state.load(Relaxed) {
+            return self.snapshots.compact_later();
+        }
         let Some(input) = self.snapshots.next_compaction(&self.raft, self.applied) else { return };
         if let Err(rejected) = self.raft.step(self.now, input) {
             // A newer snapshot was installed.

@@ -31,7 +31,7 @@ use self::rewind::Rewound;
 use super::{checkpoints::Checkpointer, restore_check};
 use crate::{
     divergence::DivergenceDetector,
-    exec::{serial::Worker, thread::Alive},
+    exec::{serial::Worker, thread::Abandonable},
     request::{
         Shared,
         pending::{PendingRead, Responder},
@@ -52,6 +52,8 @@ pub(crate) enum Job {
     Applied(oneshot::Sender<Result<LogId, StateError>>),
     /// Restore the state machine if needed. This is the second job.
     Start(Box<Start>),
+    /// [Show](StateMachine::look_ahead) entries that may be applied later.
+    LookAhead(Few<Run>),
     /// Apply entries.
     Apply {
         /// Committed entries.
@@ -115,7 +117,7 @@ pub(crate) struct Applier {
     /// `None` until the first checkpoint.
     checkpointer: Option<Checkpointer>,
     rewound: Option<Rewound>,
-    alive: Alive,
+    alive: Abandonable,
 }
 
 /// While the queue is not empty, progress is reported after this many jobs.
@@ -139,6 +141,7 @@ impl Worker<Job> for Applier {
             Job::Read(read) => read.is_inline(),
             Job::Applied(_)
             | Job::Start(_)
+            | Job::LookAhead(_)
             | Job::Restore { .. }
             | Job::Rewind(..)
             | Job::Checkpoint(_)
@@ -167,7 +170,7 @@ impl Applier {
         at: Snapshot,
         shared: Arc<Shared>,
         quit: Arc<AtomicBool>,
-        alive: Alive,
+        alive: Abandonable,
     ) -> Self {
         Self {
             machine,
@@ -207,6 +210,7 @@ impl Applier {
                     let _gone = answer.send(applied.map_err(|panic| panicked(&*panic)));
                 }
                 Job::Start(start) => self.start(*start)?,
+                Job::LookAhead(entries) => self.machine.look_ahead(entries.as_slice()),
                 Job::Read(read) => read.run(&self.machine, &self.at),
                 Job::Apply { entries, waiting, submitted } => self.apply(&entries, waiting, submitted)?,
                 Job::Restore { snapshot, opened, store } => self.restore(*snapshot, opened, &*store)?,
@@ -313,13 +317,11 @@ impl Applier {
     }
 
     fn checkpoint(&mut self, freezes: Vec<FreezeResponder>) -> ControlFlow<()> {
-        if self.quit.load(Relaxed) {
+        let Some(alive) = self.alive.get().filter(|_| !self.quit.load(Relaxed)) else {
             return ControlFlow::Break(());
-        }
+        };
         let checkpointer = self.checkpointer.get_or_insert_default();
-        if let Err(error) =
-            checkpointer.begin(&mut self.machine, self.at.last, &self.shared, self.alive.clone())
-        {
+        if let Err(error) = checkpointer.begin(&mut self.machine, self.at.last, &self.shared, alive) {
             return self.fail(&error);
         }
         for answer in freezes {

@@ -132,7 +132,11 @@ pub(crate) struct Driver {
     inline_limit: usize,
     inline_budget: usize,
     stopping: Option<Stopping>,
+    abandon: Option<Abandon>,
 }
+
+/// How long a node that has stopped waits for its state machine, and the call that ends that wait.
+pub(crate) type Abandon = (Duration, Box<dyn FnOnce() + Send + Sync>);
 
 /// What a [`Driver`] is built from.
 pub(crate) struct Parts {
@@ -147,6 +151,7 @@ pub(crate) struct Parts {
     pub(crate) now: Instant,
     pub(crate) shutdown_timeout: Duration,
     pub(crate) disk_stall_timeout: Duration,
+    pub(crate) abandon: Option<Abandon>,
 }
 
 /// The queues of the workers that carry out the core's actions.
@@ -189,6 +194,7 @@ impl Driver {
             },
             inline_budget: 0,
             stopping: None,
+            abandon: parts.abandon,
         }
     }
 
@@ -224,7 +230,14 @@ impl Driver {
         self.raft.stopped(&why);
         self.guard.why = why;
         self.guard.announce();
+
+        let abandon = self.abandon.take();
         let guard = self.into_guard();
+        if let Some((patience, abandon)) = abandon
+            && tokio::time::timeout(patience, ended.wait()).await.is_err()
+        {
+            abandon();
+        }
         ended.wait().await;
         guard.release().await;
     }

@@ -386,6 +386,10 @@ impl SnapshotManager {
         self.compaction.take_check(raft, &self.policy)
     }
 
+    pub(super) fn compact_later(&mut self) {
+        self.compaction.check_again();
+    }
+
     /// Returns the input that tells the core of the newest snapshot and removes the next piece of the log.
     pub(super) fn next_compaction(&mut self, raft: &Raft, applied: Index) -> Option<Input> {
         // After a crash, the entries and an older snapshot may be the only way to rebuild a damaged one.

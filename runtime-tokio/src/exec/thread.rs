@@ -1,5 +1,6 @@
 //! Spawns named threads and waits for all of a node's threads to end.
 
+use std::sync::{Arc, Mutex, PoisonError};
 #[cfg(feature = "record")]
 use std::{io, thread};
 
@@ -9,6 +10,27 @@ use tokio::sync::mpsc;
 
 /// Held by each running thread. [`Ended`] completes when the last one is dropped.
 pub(crate) type Alive = mpsc::Sender<()>;
+
+/// The [`Alive`] of a thread that runs the application's code, which may never return.
+pub(crate) struct Abandonable(Arc<Mutex<Option<Alive>>>);
+
+impl Abandonable {
+    /// Also returns a function after which [`Ended`] no longer waits for that thread.
+    pub(crate) fn new(alive: Alive) -> (Self, impl FnOnce() + Send + Sync + 'static) {
+        let slot = Arc::new(Mutex::new(Some(alive)));
+        let weak = Arc::downgrade(&slot);
+        let abandon = move || {
+            let _ended =
+                weak.upgrade().map(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner).take());
+        };
+        (Self(slot), abandon)
+    }
+
+    /// Returns a token for another thread, unless this one was abandoned.
+    pub(crate) fn get(&self) -> Option<Alive> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
 
 /// Waits for the threads.
 pub(crate) struct Ended(mpsc::Receiver<()>);

@@ -23,7 +23,7 @@ impl NodeLog {
     }
 
     /// Loads the first entries of `range`. Returns `None` if they are compacted, or the node has stopped.
-    pub(super) async fn entries(&self, range: RangeInclusive<Index>, max_bytes: usize) -> Option<Few<Run>> {
+    pub(crate) async fn entries(&self, range: RangeInclusive<Index>, max_bytes: usize) -> Option<Few<Run>> {
         let load = Load { id: LoadId::default(), first: *range.start(), last: *range.end(), max_bytes };
         match self.submit(load).ok()?.await.ok()? {
             Loaded::Entries(entries) => Some(entries),

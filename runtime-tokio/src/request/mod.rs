@@ -10,6 +10,7 @@
 //! | `retry` | backoff between attempts |
 //! | `admission`, `permit` | overload protection |
 //! | `inbox`, `hold`, `pending` | the queue that the driver drains, and the requests in it |
+//! | `replace`, `rebuild` | take the state machine back to a peer's snapshot, or to its own |
 //! | `feed_log` | reads the log for feeds that lag |
 //! | `state` | [`Shared`], the per-group state that all of these use |
 //!
@@ -18,7 +19,7 @@
 mod acknowledged;
 mod admin;
 mod admission;
-mod feed_log;
+pub(crate) mod feed_log;
 pub(crate) mod hold;
 mod inbound;
 pub(crate) mod inbox;
@@ -28,10 +29,12 @@ mod preference;
 mod propose;
 mod published;
 mod read;
-mod replace;
+mod rebuild;
+pub(crate) mod replace;
 mod retry;
 mod snapshots;
 mod state;
 
 pub(crate) use propose::Retry;
+pub use rebuild::InitialState;
 pub(crate) use state::{Shared, Stamp};

@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
-use quorate_core::{Index, NodeId, Snapshot};
+use quorate_core::{Index, LogId, NodeId, Snapshot};
 use tokio::sync::oneshot;
 
 use super::{Shared, feed_log::NodeLog};
@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// How much of the log is loaded at a time.
-const LOAD_BYTES: usize = 1 << 20;
+pub(crate) const LOAD_BYTES: usize = 1 << 20;
 
 impl Shared {
     /// Implements [`Node::replace_state`](crate::Node::replace_state).
@@ -31,16 +31,26 @@ impl Shared {
         sources: Vec<NodeId>,
         least: Index,
     ) -> Result<(), String> {
+        let node = self.clone();
+        self.while_replacing(async move {
+            let snapshot = node.fetch(&sources, least).await?;
+            let reader = node.open_when_applied(&snapshot).await?;
+            node.rewind(snapshot.last, Rewind::Restore(reader)).await
+        })
+        .await
+    }
+
+    /// Runs `replace`. The log is not compacted meanwhile.
+    pub(super) async fn while_replacing(
+        self: Arc<Self>,
+        replace: impl Future<Output = Result<(), String>> + Send + 'static,
+    ) -> Result<(), String> {
         if self.is_replacing_state.swap(true, Relaxed) {
             return Err("the state is already being replaced".into());
         }
 
         // A task of its own, because the state machine does nothing else between two steps.
         let task = self.host.runtime.clone().spawn(async move {
-            let replace = async {
-                let snapshot = self.fetch(&sources, least).await?;
-                self.rewind(self.open_when_applied(&snapshot).await?).await
-            };
             let replaced = tokio::select! {
                 biased;
                 stopped = self.until_stopped() => Err(stopped.to_string()),
@@ -93,12 +103,9 @@ impl Shared {
         opened.ok_or_else(|| format!("the fetched snapshot at {last} is damaged, or has been replaced"))
     }
 
-    /// Restores the snapshot, and gives the state machine the entries that it asks for.
-    async fn rewind(self: &Arc<Self>, reader: Box<dyn AnyReader>) -> Result<(), String> {
-        let at = reader.info().snapshot.last;
+    /// Takes the `step` back to `at`, and gives the state machine the entries that it asks for.
+    pub(super) async fn rewind(self: &Arc<Self>, at: LogId, mut step: Rewind) -> Result<(), String> {
         let log = NodeLog::new(Arc::downgrade(self));
-
-        let mut step = Rewind::Restore(reader);
         loop {
             let (answer, answered) = oneshot::channel();
             self.inbox.snapshot_event(SnapshotEvent::Rewind(step, answer));

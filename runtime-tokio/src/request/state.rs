@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{GroupId, Index, Message, NodeId, RoleKind, Term};
+use quorate_core::{GroupId, Index, Message, NodeId, RoleKind, Snapshot, Term};
 use tokio::sync::{Notify, watch};
 
 use super::{
@@ -63,8 +63,10 @@ pub(crate) struct Shared {
     pub(crate) guard: Arc<OnceLock<Arc<dyn SnapshotGuard>>>,
     /// Has a clone for each snapshot that a peer waits for.
     pub(super) waiting_peers: Arc<()>,
-    /// The node is fetching a snapshot to replace its state with.
-    pub(super) is_replacing_state: AtomicBool,
+    /// The state machine is about to go back to a snapshot, or has done so.
+    pub(crate) is_replacing_state: AtomicBool,
+    /// The position before the first entry, if the log began there at the start.
+    pub(crate) origin: OnceLock<Snapshot>,
     /// See [`Builder::leader_preference`](crate::Builder::leader_preference). Set at startup, unless it is 0.
     pub(super) preference: OnceLock<u8>,
     /// What `detector` has found.
@@ -120,6 +122,7 @@ impl Shared {
             guard: Arc::default(),
             waiting_peers: Arc::default(),
             is_replacing_state: AtomicBool::new(false),
+            origin: OnceLock::new(),
             preference: OnceLock::new(),
             findings: Findings::default(),
             // The apply worker sets the start index once it has restored the state.

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use quorate_core::{Few, Frozen, Index, LogId, Run, SendId, Snapshot};
+use quorate_core::{Few, Frozen, Index, LogId, Run, SendId, Snapshot, Source};
 use tokio::sync::oneshot;
 
 use super::AnyReader;
@@ -34,6 +34,8 @@ pub(crate) enum SnapshotEvent {
 pub(crate) enum Rewind {
     /// Restore this snapshot, which the store has published.
     Restore(Box<dyn AnyReader>),
+    /// Restore this state, which is the node's own.
+    Own(Box<Snapshot>, Box<dyn Source + Send>),
     /// Apply the entries that the last step has asked for, or the first of them.
     Replay(Few<Run>),
 }

@@ -6,7 +6,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
-use quorate_core::{Few, Index, Run};
+use quorate_core::{Few, Index, Run, Snapshot, Source};
 
 use super::{Applier, Job, Metered, apply, panicked};
 use crate::{
@@ -19,6 +19,8 @@ use crate::{
 pub(super) struct Rewound {
     /// The entry at which it is back.
     to: Index,
+    /// It has gone back to its own snapshot, so other replicas have seen its hashes already.
+    is_own: bool,
     /// The jobs that have arrived meanwhile.
     pub(super) deferred: Vec<Job>,
 }
@@ -32,7 +34,8 @@ impl Applier {
         jobs: &mut VecDeque<Job>,
     ) -> ControlFlow<()> {
         match step {
-            Rewind::Restore(reader) => self.go_back(reader)?,
+            Rewind::Restore(reader) => self.go_back_to_peers(reader)?,
+            Rewind::Own(at, source) => self.go_back(*at, source, None)?,
             Rewind::Replay(entries) => self.replay(&entries)?,
         }
         self.unflushed = true;
@@ -45,25 +48,36 @@ impl Applier {
         ControlFlow::Continue(())
     }
 
-    fn go_back(&mut self, reader: Box<dyn AnyReader>) -> ControlFlow<()> {
-        // The driver must never hear of an earlier position.
-        self.report()?;
-        self.rewound = Some(Rewound { to: self.at.last.index, deferred: Vec::new() });
-
+    fn go_back_to_peers(&mut self, reader: Box<dyn AnyReader>) -> ControlFlow<()> {
         // A new checkpointer also saves the state at the position of the last checkpoint again.
         if let Some(checkpointer) = self.checkpointer.take() {
             checkpointer.cancel();
         }
 
-        let snapshot = reader.info().snapshot.clone();
-        let meter = self.shared.meter.snapshot(SnapshotKind::Restored, Some(reader.info().bytes));
-        if let Err(error) = self.restore_from(Metered { source: Box::new(AnySource::new(reader)), meter }) {
+        let info = reader.info().clone();
+        self.go_back(info.snapshot, Box::new(AnySource::new(reader)), Some(info.bytes))?;
+        if let Some(detector) = self.shared.detector.get() {
+            detector.restored(self.at.last.index, self.at.membership.members());
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Restores the state at `snapshot`, of which `fetched` bytes have come from a peer, if any.
+    fn go_back(
+        &mut self,
+        snapshot: Snapshot,
+        source: Box<dyn Source + Send>,
+        fetched: Option<u64>,
+    ) -> ControlFlow<()> {
+        // The driver must never hear of an earlier position.
+        self.report()?;
+        self.rewound =
+            Some(Rewound { to: self.at.last.index, is_own: fetched.is_none(), deferred: Vec::new() });
+
+        let meter = self.shared.meter.snapshot(SnapshotKind::Restored, fetched);
+        if let Err(error) = self.restore_from(Metered { source, meter }) {
             self.shared.inbox.stop(StopReason::Restore { at: snapshot.last, message: chain(&*error).into() });
             return ControlFlow::Break(());
-        }
-
-        if let Some(detector) = self.shared.detector.get() {
-            detector.restored(snapshot.last.index, snapshot.membership.members());
         }
         self.at = snapshot;
         ControlFlow::Continue(())
@@ -71,9 +85,10 @@ impl Applier {
 
     /// Applies entries again. Their proposers and the feeds have had them already.
     fn replay(&mut self, entries: &Few<Run>) -> ControlFlow<()> {
-        let Self { machine, at, quit, shared, .. } = self;
+        let Self { machine, at, quit, shared, rewound, .. } = self;
+        let detector = shared.detector.get().filter(|_| rewound.as_ref().is_some_and(|it| !it.is_own));
         let mut nobody = Vec::new().into_iter().peekable();
-        let replay = || apply(machine, entries, &mut nobody, quit, at, shared.detector.get());
+        let replay = || apply(machine, entries, &mut nobody, quit, at, detector);
 
         match catch_unwind(AssertUnwindSafe(replay)).unwrap_or_else(|panic| Err(panicked(&*panic))) {
             Ok(Some(_)) => ControlFlow::Continue(()),

@@ -112,6 +112,7 @@ pub(crate) struct Meter {
     apply_seconds: Histogram,
     applied: Counter,
     divergences: Counter,
+    failed_steps: Counter,
     reads: Counter,
     read_batches: Counter,
     read_seconds: Histogram,
@@ -293,6 +294,7 @@ impl Meter {
             apply_seconds: histogram(names::APPLY_SECONDS, None),
             applied: counter(names::APPLIED, None),
             divergences: counter(names::DIVERGENCES, None),
+            failed_steps: counter(names::FAILED_STEPS, None),
             reads: counter(names::READS, None),
             read_batches: counter(names::READ_BATCHES, None),
             read_seconds: histogram(names::READ_SECONDS, None),
@@ -361,6 +363,10 @@ impl Meter {
     /// Another replica was found to differ.
     pub(crate) fn diverged(&self) {
         self.divergences.increment(1);
+    }
+
+    pub(crate) fn steps_failed(&self, steps: u64) {
+        self.failed_steps.increment(steps);
     }
 
     pub(crate) fn damaged(&self) -> DamageGuard {

@@ -88,6 +88,8 @@ metrics! {
         "Entries applied to the state machine.";
     DIVERGENCES = "quorate_divergences_total", Counter, Count, [],
         "Replicas found to differ from this node after applying the same entries.";
+    FAILED_STEPS = "quorate_failed_steps_total", Counter, Count, [],
+        "Commands and timers of an application that had no effect, for example because they panicked.";
     READS = "quorate_reads_total", Counter, Count, [],
         "Reads accepted by the Raft core; excludes stale reads, which bypass it.";
     READ_BATCHES = "quorate_read_batches_total", Counter, Count, [],
