@@ -53,6 +53,16 @@ pub enum Error {
     /// The command had no effect: it came from a [task](crate::Node::while_leader) whose leadership has ended.
     #[error("the command was not applied, because the leadership that proposed it has ended")]
     Deposed,
+    /// The command [panicked](crate::App#panics), or was skipped by the operator. It had no effect on any replica, and a
+    /// retry would probably fail too.
+    #[error("the command had no effect: {why}")]
+    #[non_exhaustive]
+    Panicked {
+        /// The command's log entry.
+        index: Index,
+        /// The panic's message and location. Do not show it to untrusted clients.
+        why: String,
+    },
     /// A [backup](crate::backup) could not be written or restored, or a recovery was refused.
     #[error("{0}")]
     Backup(String),
@@ -187,6 +197,15 @@ pub enum Stopped {
     #[non_exhaustive]
     Incompatible {
         /// What would fail.
+        why: String,
+    },
+    /// A step has panicked and left the state in memory half changed, and the node could not rebuild it.
+    #[error("a step at index {index} has failed, and could not be undone: {why}. Start the node again")]
+    #[non_exhaustive]
+    NotUndone {
+        /// The step's log entry.
+        index: Index,
+        /// Why the rebuild has failed.
         why: String,
     },
     /// The directory, the backup or the cluster belongs to another application. The node has changed nothing.

@@ -145,6 +145,9 @@ mod error;
 pub mod members;
 
 #[cfg(feature = "node")]
+mod problem;
+
+#[cfg(feature = "node")]
 mod format;
 
 #[cfg(feature = "node")]
@@ -154,6 +157,7 @@ pub use {
     error::{Error, Result, Stopped},
     format::{CodecError, decode, encode},
     node::{MemberInfo, Node},
+    problem::{Problem, ProblemKind},
     quorate_core::{self as core, NodeId},
     quorate_runtime_tokio as runtime,
     quorate_transport_quic::{Credentials, Secret},

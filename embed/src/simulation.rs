@@ -24,7 +24,7 @@ use crate::{
 
 /// Returns a machine at `version` that belongs to no node, and reports to `observer`.
 pub fn machine<S: Service>(state: S, version: u32, observer: Arc<dyn Observer<S>>) -> Machine<S> {
-    let sinks = Sinks { events: Publisher::new(1), monitor: Arc::default(), observer: Some(observer) };
+    let sinks = Sinks::new(Publisher::new(1), Arc::default(), Some(observer));
     let mut machine = Machine::new(state).connected_to(sinks);
     machine.executor.version = version;
     machine
@@ -45,7 +45,7 @@ pub fn tables<S: TableService>(
     version: u32,
     observer: Arc<dyn Observer<Tables<S>>>,
 ) -> Result<DiskMachine<Rows<S>>, StateError> {
-    let sinks = Sinks { events: Publisher::new(1), monitor: Arc::default(), observer: Some(observer) };
+    let sinks = Sinks::new(Publisher::new(1), Arc::default(), Some(observer));
     let mut machine = DiskMachine::standalone(dir, &|dir| Rows::open(dir.clone(), 1 << 20), sinks)?;
     machine.executor.version = version;
     Ok(machine)
@@ -71,7 +71,7 @@ fn switch_version<S: Replicate>(machine: &mut S::Machine, entry: &Entry, version
     let envelope = Envelope::open(&entry.payload).0;
     S::PrivateAdapter::switch_version(
         machine,
-        Switch { entry: entry.id, envelope, versions, applied_at: entry.id.index },
+        Switch { entry: entry.id, envelope, versions, applied_at: entry.id.index, fires_timers: true },
     );
 }
 

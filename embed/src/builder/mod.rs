@@ -47,6 +47,7 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
         stop_on_divergence: true,
         adopt_confirmed_state: false,
         switch_manually: false,
+        stop_on_panic: false,
         verify_snapshots: true,
         config: NodeConfig { state_hash_every: Some(COMPARE_EVERY), ..NodeConfig::default() },
         event_buffer: 8192,
@@ -78,6 +79,7 @@ pub struct Builder {
     stop_on_divergence: bool,
     adopt_confirmed_state: bool,
     switch_manually: bool,
+    stop_on_panic: bool,
     verify_snapshots: bool,
     config: NodeConfig,
     event_buffer: usize,
@@ -209,6 +211,13 @@ impl Builder {
     /// new formats of this release of the crate wait too, if every node sets it. A new cluster switches at once. Default `false`.
     pub const fn switch_manually(mut self, manually: bool) -> Self {
         self.switch_manually = manually;
+        self
+    }
+
+    /// Sets whether the node stops when a command or a timer [panics](crate::App#panics), or cannot be decoded. If all
+    /// nodes do, the cluster stays down until it runs a corrected release. Default `false`.
+    pub const fn stop_on_panic(mut self, stop: bool) -> Self {
+        self.stop_on_panic = stop;
         self
     }
 

@@ -1,18 +1,23 @@
 //! The part of a start that is the same for every state: checks a builder's settings, derives those of the layers
 //! below, and opens the port and the directory.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, env, path::Path, sync::Arc, time::Duration};
 
 use quorate_runtime_tokio::SnapshotLimits;
+use tracing::error;
 
 use super::Builder;
 use crate::{
     cluster::{RaftBuilder, Settings, Start, address::Address, system},
-    env::{BoxedFuture, Environment},
+    env::{
+        BoxedFuture, Environment, build,
+        replay_note::{Place, ReplayNote},
+    },
     error::{Error, Result},
-    format::envelope,
+    format::{envelope, printable},
     members::control::RegistryType,
     node::{CheckPolicy, Guard, Limits, Options, entry_overhead},
+    problem::{Problem, ProblemKind, record_panic_locations},
     replica::{Checks, PROTOCOL, Release},
     state::{Kind, Monitor},
 };
@@ -33,6 +38,12 @@ const SNAPSHOT_SPEEDUP: u32 = 16;
 const UNCONFIRMED_SNAPSHOTS: u64 = 4;
 const MIN_UNCONFIRMED: u64 = 16 << 20;
 
+/// A node that has stopped waits this many ticks for a call of its state machine to return.
+const ABANDON_TICKS: u32 = 5;
+
+/// Lists the steps to skip, so that an operator needs no new build.
+const SKIP_VARIABLE: &str = "QUORATE_SKIP";
+
 /// The checked settings of a [`Node`](crate::Node). They serve for each attempt to start it.
 pub(super) struct Plan {
     builder: Builder,
@@ -40,6 +51,8 @@ pub(super) struct Plan {
     /// The version that the member list shows for this release.
     version: u32,
     snapshot_speedup: u32,
+    /// What the operator has said to skip.
+    skips: BTreeSet<Place>,
 }
 
 impl Plan {
@@ -48,6 +61,7 @@ impl Plan {
         mut builder: Builder,
         kind: Kind,
         app: u32,
+        type_name: &'static str,
         initial_hash: Option<u64>,
     ) -> BoxedFuture<'static, Result<Self>> {
         Box::pin(async move {
@@ -76,7 +90,14 @@ impl Plan {
                 snapshot_speedup = SNAPSHOT_SPEEDUP;
             }
 
+            // A simulation must not depend on its process.
+            let is_real = builder.hooks.environment.is_none();
+            let skips = if is_real { read_skips().map_err(Error::Config)? } else { BTreeSet::new() };
+            let executable = if is_real && kind.is_typed() { build::checksum().await } else { 0 };
+            record_panic_locations();
+
             let policy = CheckPolicy {
+                build: build_of(executable, type_name),
                 tick: config.election_timeout,
                 compares: config.state_hash_every.is_some(),
                 stops: builder.stop_on_divergence,
@@ -94,7 +115,7 @@ impl Plan {
                 health: builder.health(),
             };
             let version = Release { protocol: PROTOCOL, app }.pack();
-            Ok(Self { builder, options, version, snapshot_speedup })
+            Ok(Self { builder, options, version, snapshot_speedup, skips })
         })
     }
 
@@ -104,13 +125,37 @@ impl Plan {
     }
 
     pub(super) fn checks(&self) -> Checks {
-        let CheckPolicy { compares, stops, adopts, .. } = self.options.policy;
+        let CheckPolicy { compares, stops, adopts, build, .. } = self.options.policy;
         let limit =
             self.builder.config.snapshots.bytes.saturating_mul(UNCONFIRMED_SNAPSHOTS).max(MIN_UNCONFIRMED);
 
         // Any other node compacts its log without a confirmation.
         let max_unconfirmed = if compares && stops { limit } else { u64::MAX };
-        Checks { compares, enforces: stops, adopts, max_unconfirmed }
+        let stops_at_panic = self.builder.stop_on_panic;
+        Checks { compares, enforces: stops, adopts, max_unconfirmed, stops_at_panic, build }
+    }
+
+    /// Tells a new replica's monitor what to skip, and reports a step during which the previous run has ended.
+    pub(super) fn watch_steps(&self, monitor: &Monitor, dir: Option<&Path>) {
+        monitor.failures.configure(self.options.policy.build, &self.skips);
+
+        let opened = dir.filter(|_| self.options.kind.is_typed()).map(ReplayNote::open);
+        let Some(Ok((note, last))) = opened else { return };
+        monitor.failures.note.get_or_init(|| note);
+        monitor.failures.is_noting.set(true);
+
+        if let Some(place) = last {
+            let what = format!(
+                "the node's previous run ended while it was applying the step at index {place} again"
+            );
+            let advice = format!(
+                "If that step aborts or hangs on every node, start them with a corrected release, or with \
+                 `{SKIP_VARIABLE}={place}`"
+            );
+            let problem = Problem::new(ProblemKind::Crashed, what, advice);
+            error!("{problem}");
+            monitor.problems.set("replay", problem);
+        }
     }
 
     pub(super) fn begin(&self, registry: RegistryType) -> BoxedFuture<'static, Result<Start>> {
@@ -120,7 +165,8 @@ impl Plan {
     /// Adjusts Raft's settings for the replica that reports to `monitor`.
     pub(super) fn tune(&self, raft: RaftBuilder, monitor: &Arc<Monitor>, guard: Arc<Guard>) -> RaftBuilder {
         let raft = raft.leader_preference(self.builder.priority).max_snapshot_speedup(self.snapshot_speedup);
-        let raft = raft.guard_snapshots(guard);
+        let patience = self.options.policy.tick * ABANDON_TICKS;
+        let raft = raft.guard_snapshots(guard).abandon_state_machine_after(patience);
 
         // The commands of a hand-written state machine may look like envelopes.
         if !self.options.kind.is_typed() {
@@ -129,6 +175,25 @@ impl Plan {
         let monitor = monitor.clone();
         raft.stamp_proposals(move |proposal| monitor.stopwatch.stamp(proposal))
     }
+}
+
+/// Returns a number that tells builds apart, and is none of the constants of a [`Failure`](crate::confirm::Failure).
+fn build_of(executable: u32, type_name: &str) -> u64 {
+    (u64::from(executable) << 32 | u64::from(crc32c::crc32c(type_name.as_bytes()))).max(2)
+}
+
+fn read_skips() -> Result<BTreeSet<Place>, String> {
+    let text = env::var_os(SKIP_VARIABLE).unwrap_or_default().to_string_lossy().into_owned();
+    let parse = |place: &str| {
+        place.parse().map_err(|_| {
+            format!(
+                "{SKIP_VARIABLE} has \"{}\", but must list what a node's log or status has named, such as 1234 or \
+                 1234.0, separated by commas",
+                printable(place)
+            )
+        })
+    };
+    text.split(',').filter(|place| !place.trim().is_empty()).map(parse).collect()
 }
 
 impl Builder {

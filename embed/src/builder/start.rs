@@ -3,6 +3,7 @@
 //! This code is compiled again for each type of state, so it only erases that type and calls boxed steps.
 
 use std::{
+    any::type_name,
     future::ready,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
@@ -165,14 +166,20 @@ impl Builder {
         let health = self.health();
         let start = async {
             let observer = self.hooks.observer()?;
-            let plan =
-                Plan::new(self, S::PrivateAdapter::KIND, S::PrivateAdapter::VERSION, initial_hash?).await?;
+            let plan = Plan::new(
+                self,
+                S::PrivateAdapter::KIND,
+                S::PrivateAdapter::VERSION,
+                type_name::<S>(),
+                initial_hash?,
+            )
+            .await?;
 
             // The attempts take turns, but the compiler cannot know that.
             let new = Mutex::new(new);
             cluster::restarting(|| {
                 let events = Publisher::new(plan.event_buffer());
-                let sinks = Sinks { events, monitor: Arc::default(), observer: observer.clone() };
+                let sinks = Sinks::new(events, Arc::default(), observer.clone());
                 attempt(&plan, sinks, |context, sinks| {
                     new.lock().unwrap_or_else(PoisonError::into_inner)(context, sinks)
                 })
@@ -192,6 +199,10 @@ async fn attempt<S: Replicate, F: Future<Output = Result<S::Machine>>>(
     let monitor = &sinks.monitor;
     let new_replica = |context: MachineContext| {
         let recorded_hash = context.recorded_hash;
+        // A machine that only tries a backup has no directory of its own.
+        let dir = context.disk.path().filter(|_| !context.identities.is_empty());
+        plan.watch_steps(monitor, dir.as_deref());
+
         let machine = new(context, sinks.clone());
         async move {
             let replica = Replica::new::<S>(machine.await?, monitor.clone())?;

@@ -36,6 +36,7 @@ use crate::{
             view::{View, Views},
         },
     },
+    problem::{Problems, Supervisor},
 };
 
 /// How often a node that waits for a quorum says so.
@@ -50,6 +51,7 @@ pub(crate) struct AnyMember {
     had_published: bool,
     views: Views,
     stopped: watch::Receiver<Option<Stopped>>,
+    pub(crate) problems: Arc<Problems>,
     _supervisor: JoinSet<()>,
 }
 
@@ -95,6 +97,7 @@ impl AnyMember {
         };
         let controllers = Controllers::start_with(&client, options);
         let views = controllers.views.clone();
+        let problems = controllers.problems.clone();
         let (report, stopped) = watch::channel(None);
         let mut supervisor = JoinSet::new();
         supervisor.spawn(supervise(
@@ -105,7 +108,16 @@ impl AnyMember {
             manual,
             report,
         ));
-        Self { client, transport, presence, had_published: false, views, stopped, _supervisor: supervisor }
+        Self {
+            client,
+            transport,
+            presence,
+            had_published: false,
+            views,
+            problems,
+            stopped,
+            _supervisor: supervisor,
+        }
     }
 
     pub(crate) const fn raft(&self) -> &runtime::Node<AnyMachine> {
@@ -261,6 +273,16 @@ async fn supervise(
     report: watch::Sender<Option<Stopped>>,
 ) {
     let raft = &client.node;
+    let patrol = async {
+        let mut supervisor = Supervisor::new(&controllers.problems, "looks for moved and rival nodes");
+        loop {
+            let patrol = patrol::run(&presence, &client, transport.as_deref(), &controllers);
+            if let Some(reason) = supervisor.run(patrol).await {
+                return reason;
+            }
+        }
+    };
+
     let reason = tokio::select! {
         biased;
         stopped = raft.stopped() => match (raft.state_mismatch(), &stopped.why) {
@@ -274,7 +296,7 @@ async fn supervise(
             Some(dir) => manual::stop_reason(dir, raft.id(), expelled),
             None => Stopped::Removed(raft.id()),
         },
-        reason = patrol::run(&presence, &client, transport.as_deref(), &controllers) => reason,
+        reason = patrol => reason,
     };
     if manual.is_none() && !matches!(reason, Stopped::Runtime(_)) {
         warn!("{reason}");

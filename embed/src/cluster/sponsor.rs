@@ -51,6 +51,10 @@ impl Sponsor for Admission {
         self.client.node.progress().borrow().commit.0
     }
 
+    fn applied(&self) -> u64 {
+        self.client.node.progress().borrow().applied.0
+    }
+
     fn is_connected(&self, id: u64) -> bool {
         self.transport.links().contains(&(NodeId(id), Link::Up))
     }

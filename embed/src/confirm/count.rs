@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::verdicts::{Verdicts, Vote};
 use crate::format::hash::StateHash;
 
 /// The maximum number of open comparisons. It is reached only while no majority reports; the oldest are then dropped.
@@ -33,6 +34,8 @@ pub(crate) struct Count {
     pub(crate) changed: u64,
     #[prost(uint64, repeated, tag = "9")]
     pub(crate) learners: Vec<u64>,
+    #[prost(message, required, tag = "10")]
+    pub(crate) verdicts: Verdicts,
 }
 
 /// The latest state that is a fact.
@@ -74,6 +77,9 @@ pub(crate) struct Report {
     /// The latest confirmation that the member has passed.
     #[prost(uint64, tag = "4")]
     pub(crate) basis: u64,
+    /// A verdict has overruled the member. Unlike one that abstains, it does not accept just any state.
+    #[prost(bool, tag = "5")]
+    pub(crate) is_aside: bool,
 }
 
 /// Says that a member had the confirmed hash at a comparison for which it has not reported.
@@ -115,6 +121,7 @@ impl Count {
 
         self.voters = voters.to_vec();
         self.learners = learners.to_vec();
+        self.verdicts.retain_voters(voters);
         self.confirmed.members.retain(|id| voters.contains(id) || learners.contains(id));
         self.hold.take_if(|hold| !voters.contains(&hold.node) && !learners.contains(&hold.node));
         for comparison in &mut self.open {
@@ -150,7 +157,7 @@ impl Count {
 
     /// Counts a report. Returns whether it confirms a comparison.
     pub(crate) fn report(&mut self, report: Report) -> bool {
-        let Report { node, comparison: index, hash, basis } = report;
+        let Report { node, comparison: index, hash, basis, is_aside } = report;
         if let Some(hold) = self.chooser() {
             let is_chosen = hold.node == node && hold.index == index;
             if is_chosen {
@@ -161,7 +168,7 @@ impl Count {
             return is_chosen;
         }
 
-        if index == self.confirmed.index && is_same(hash, self.confirmed.hash) {
+        if index == self.confirmed.index && !is_aside && is_same(hash, self.confirmed.hash) {
             self.matched(Matched { node, comparison: index });
         }
 
@@ -179,6 +186,12 @@ impl Count {
             self.disputed = self.disputed.max(index);
         }
         self.tally()
+    }
+
+    pub(crate) fn vote(&mut self, vote: Vote) {
+        if self.voters.contains(&vote.node) {
+            self.verdicts.vote(vote, self.confirmed.index);
+        }
     }
 
     pub(crate) fn matched(&mut self, Matched { node, comparison }: Matched) {
@@ -210,8 +223,9 @@ impl Count {
         self.open.iter().any(|comparison| {
             let missing = self.voters.len().saturating_sub(comparison.reports.len());
             let largest = comparison.leading().map_or(0, |(_, members)| members.len());
-            (largest + missing) * 2 <= self.voters.len().saturating_sub(comparison.abstainers().len())
-                && largest > 0
+            let counted =
+                comparison.not_aside(self.voters.len()).saturating_sub(comparison.abstainers().len());
+            (largest + missing) * 2 <= counted && largest > 0
         })
     }
 
@@ -229,6 +243,7 @@ impl Count {
             comparison.reports.clear();
         }
         self.disputed = 0;
+        self.verdicts.confirm(confirmed.index);
         self.confirmed = confirmed;
     }
 }
@@ -236,6 +251,7 @@ impl Count {
 impl Comparison {
     /// Returns what a majority of the `voters` that do not abstain has reported. If most abstain, that is any state.
     fn result(&self, voters: usize) -> Option<Confirmed> {
+        let voters = self.not_aside(voters);
         let abstainers = self.abstainers();
         let confirmed = |hash, members| Confirmed { index: self.index, hash, members, is_chosen: false };
 
@@ -253,12 +269,17 @@ impl Comparison {
         hashes.map(|hash| (hash, self.senders_of(Some(hash)))).max_by_key(|(_, members)| members.len())
     }
 
+    fn not_aside(&self, voters: usize) -> usize {
+        voters.saturating_sub(self.reports.iter().filter(|report| report.is_aside).count())
+    }
+
     fn abstainers(&self) -> Vec<u64> {
         self.senders_of(None)
     }
 
     fn senders_of(&self, hash: Option<StateHash>) -> Vec<u64> {
-        self.reports.iter().filter(|report| is_same(report.hash, hash)).map(|report| report.node).collect()
+        let reports = self.reports.iter().filter(|report| !report.is_aside);
+        reports.filter(|report| is_same(report.hash, hash)).map(|report| report.node).collect()
     }
 }
 

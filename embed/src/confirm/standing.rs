@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Count, Hold, Matched, Report};
+use super::{Count, Failure, Hold, Matched, Report, Step, Verdict, Vote, verdicts::MAX_STEPS};
 use crate::format::hash::StateHash;
 
 /// What a replica knows beyond the replicated [`Count`].
@@ -24,6 +24,10 @@ pub(crate) struct Standing {
     pub(crate) is_inherited: bool,
     /// How often the state was replaced by a snapshot.
     pub(crate) restores: u64,
+    /// The first of this replica's failures that await a verdict.
+    undecided: Vec<Failure>,
+    /// The entry of a failed step that has left the state half changed, until the state is rebuilt.
+    pub(crate) broken_at: Option<u64>,
 }
 
 /// A replica's state is not the confirmed one.
@@ -35,48 +39,75 @@ pub(crate) struct Departure {
     pub(crate) is_in_replay: bool,
     /// This release is not to blame, because an earlier run computed the state.
     pub(crate) is_inherited: bool,
+    pub(crate) cause: Cause,
+}
+
+/// How a departure has shown.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Cause {
+    /// Another hash was confirmed.
+    Hash,
     /// Another member's state was chosen.
-    pub(crate) is_overruled: bool,
+    Choice,
+    /// A state was confirmed that includes this step, which has failed here.
+    Failure(Step),
+    /// A step's verdict is not this replica's outcome, but that of the `witness`.
+    Verdict { step: Step, witness: u64 },
+}
+
+impl Cause {
+    /// Returns whether it concerns the outcome of a step, which no setting lets a replica keep.
+    pub(crate) const fn is_outcome(self) -> bool {
+        matches!(self, Self::Failure(_) | Self::Verdict { .. })
+    }
 }
 
 impl Standing {
     /// Returns whether this replica's state may be wrong, or is about to be replaced.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        self.departure.is_some() || self.is_disputed() || self.is_choosing()
+        self.departure.is_some() || self.is_disputed() || self.is_choosing() || !self.is_decided()
     }
 
     pub(crate) fn is_disputed(&self) -> bool {
         self.count.as_ref().is_some_and(|count| count.disputed > 0)
     }
 
-    /// Notes that the state differs from a confirmed one. The first departure stands, unless a state was chosen since.
-    pub(crate) fn depart(&mut self, index: u64, is_in_replay: bool, is_overruled: bool) {
-        if self.departure.is_none() || is_overruled {
-            self.departure =
-                Some(Departure { index, is_in_replay, is_inherited: self.is_inherited, is_overruled });
+    /// Notes that the state differs from a confirmed one. A differing hash adds nothing to an earlier departure.
+    pub(crate) fn depart(&mut self, index: u64, is_in_replay: bool, cause: Cause) {
+        if self.departure.is_none() || cause != Cause::Hash {
+            self.departure = Some(Departure { index, is_in_replay, is_inherited: self.is_inherited, cause });
         }
     }
 
     /// Returns the oldest report of `node` that the count lacks. A replica that has departed sends none, unless it
-    /// `goes_on` with its state, in which case it abstains.
+    /// `goes_on` with its state, in which case it abstains, or it stands aside.
     pub(crate) fn due_report(&self, node: u64, goes_on: bool) -> Option<Report> {
         let count =
             self.count.as_ref().filter(|count| count.voters.contains(&node) && count.chooser().is_none())?;
-        if self.departure.is_some() && !goes_on {
-            return None;
-        }
+        let report_for = |comparison: u64| match self.departure {
+            Some(departure) if departure.cause.is_outcome() => {
+                Some(Report { node, comparison, hash: None, basis: count.confirmed.index, is_aside: true })
+            }
+            Some(_) if goes_on => self.report(node, comparison).map(|report| Report { hash: None, ..report }),
+            Some(_) => None,
+            // Its objection goes first. Otherwise a verdict could fail a step that is part of a confirmed state.
+            None if count.verdicts.first_contested().is_some_and(|step| step.index <= comparison) => None,
+            None => self.report(node, comparison),
+        };
 
         count.open.iter().find_map(|comparison| {
-            let mut report = self.report(node, comparison.index)?;
-            report.hash.take_if(|_| self.departure.is_some());
-            (!comparison.reports.contains(&report)).then_some(report)
+            report_for(comparison.index).filter(|report| !comparison.reports.contains(report))
         })
     }
 
     /// Returns this replica's report for an open comparison, if it has hashed its state there.
     pub(crate) fn report(&self, node: u64, comparison: u64) -> Option<Report> {
+        // A confirmation lets the steps stand that have no verdict.
+        if self.broken_at.is_some() || self.first_undecided().is_some_and(|step| step.index <= comparison) {
+            return None;
+        }
         let hash = self.own.get(&comparison)?.filter(|_| !self.is_arbitrary);
-        Some(Report { node, comparison, hash, basis: self.count.as_ref()?.confirmed.index })
+        Some(Report { node, comparison, hash, basis: self.count.as_ref()?.confirmed.index, is_aside: false })
     }
 
     /// Returns a match of `node` that the cluster needs to know of: to promote it, or to ask it for a snapshot.
@@ -117,5 +148,78 @@ impl Standing {
     /// Returns whether one member's state is being chosen.
     pub(crate) fn is_choosing(&self) -> bool {
         self.hold().is_some_and(|hold| hold.keeps_state)
+    }
+}
+
+/// Failed steps.
+impl Standing {
+    pub(crate) fn set_undecided(&mut self, failures: &[Failure]) {
+        self.undecided = failures.iter().take(MAX_STEPS).copied().collect();
+    }
+
+    pub(crate) fn first_undecided(&self) -> Option<Step> {
+        self.undecided.first().filter(|_| self.broken_at.is_none()).map(|failure| failure.step)
+    }
+
+    pub(crate) const fn is_decided(&self) -> bool {
+        self.undecided.is_empty() && self.broken_at.is_none()
+    }
+
+    pub(crate) fn voters(&self) -> Vec<u64> {
+        self.count.as_ref().map(|count| count.voters.clone()).unwrap_or_default()
+    }
+
+    /// Returns the voters that have not voted on `step`.
+    pub(crate) fn voters_without(&self, step: Step) -> Vec<u64> {
+        let Some(count) = &self.count else { return Vec::new() };
+        let has_voted =
+            |vote: &Vote| vote.is_aside || vote.failures.iter().any(|failure| failure.step == step);
+        count
+            .voters
+            .iter()
+            .copied()
+            .filter(|node| !count.verdicts.vote_of(*node).is_some_and(has_voted))
+            .collect()
+    }
+
+    /// Returns the count, if `node` has a say in verdicts.
+    fn count_of_voter(&self, node: u64) -> Option<&Count> {
+        self.count.as_ref().filter(|count| count.voters.contains(&node))
+    }
+
+    /// Returns the vote of `node`, unless the count has it.
+    pub(crate) fn due_vote(&self, node: u64) -> Option<Vote> {
+        let verdicts = &self.count_of_voter(node)?.verdicts;
+        let counted = verdicts.vote_of(node);
+
+        if self.departure.is_some() && self.undecided.is_empty() {
+            let is_due = verdicts.first_contested().is_some() && counted.is_none_or(|vote| !vote.is_aside);
+            return is_due.then_some(Vote { node, failures: Vec::new(), is_aside: true });
+        }
+
+        let is_counted = |it| counted.is_some_and(|vote| !vote.is_aside && vote.failures.contains(it));
+        let is_due = self.broken_at.is_none() && !self.undecided.iter().all(is_counted);
+        is_due.then(|| Vote { node, failures: self.undecided.clone(), is_aside: false })
+    }
+
+    /// Returns the verdict that a step stands, if `node` has applied one that another voter has failed at.
+    pub(crate) fn due_objection(&self, node: u64) -> Option<Verdict> {
+        let verdicts = &self.count_of_voter(node)?.verdicts;
+        let through = verdicts.first_contested()?;
+
+        let is_sound = self.departure.is_none() && self.broken_at.is_none();
+        let has_applied = is_sound && self.first_undecided().is_none_or(|own| own > through);
+        has_applied.then_some(Verdict { node, term: 0, after: verdicts.decided, through, failed: Vec::new() })
+    }
+
+    /// Returns the verdict that `node`, which leads in `term`, may give on its own failures without the `waived` voters.
+    pub(crate) fn due_failure(&self, node: u64, term: u64, waived: &[u64]) -> Option<Verdict> {
+        let Count { verdicts, voters, .. } = self.count_of_voter(node)?;
+        let own = self.undecided.iter().map(|failure| failure.step);
+        let failed: Vec<_> =
+            own.take_while(|step| verdicts.check_failure(*step, voters, waived).is_ok()).collect();
+
+        let through = failed.last().copied().filter(|_| self.broken_at.is_none())?;
+        Some(Verdict { node, term, after: verdicts.decided, through, failed })
     }
 }

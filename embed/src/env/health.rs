@@ -9,7 +9,10 @@ use std::{
 use quorate_core::NodeId;
 use quorate_runtime_tokio::BoxFuture;
 
-use crate::error::Result;
+use crate::{
+    error::Result,
+    problem::{Problem, ProblemKind},
+};
 
 const SHUT_DOWN: &str = "the node was shut down";
 
@@ -67,15 +70,19 @@ pub struct Status {
     /// Above a minute it is also a `problem`; see [`Node::reset_clock`](crate::Node::reset_clock). `None` while the
     /// time is not confirmed, and for an application without a context.
     pub clock_skew: Option<Duration>,
-    /// Why the node is starting or has stopped, or else what is wrong with its [state](crate::App#determinism), its
-    /// [migration](crate::App#upgrades), its clock and its [scheduled backups](crate::Builder::backups). The wording may change.
+    /// All [`problems`](Status::problems) as one text, or `None` if there is none. The wording may change.
     pub problem: Option<String>,
     /// Whether a scheduled backup is late by more than its interval, and by at least 5 s.
     pub is_backup_overdue: bool,
+    /// Everything that is wrong at present, each with what to do.
+    pub problems: Vec<Problem>,
+    /// How many commands and timers have ever [failed](crate::App#panics) in the cluster.
+    pub failed_steps: u64,
 }
 
 impl Status {
-    pub(crate) const fn without_node(role: Role, problem: String) -> Self {
+    /// Describes a node that is starting or has stopped, for the reason `why`.
+    pub(crate) fn without_node(role: Role, why: String) -> Self {
         Self {
             role,
             leader: None,
@@ -83,9 +90,23 @@ impl Status {
             version: None,
             is_diverged: false,
             clock_skew: None,
-            problem: Some(problem),
+            problems: vec![problem_of(role, &why)],
+            problem: Some(why),
             is_backup_overdue: false,
+            failed_steps: 0,
         }
+    }
+}
+
+fn problem_of(role: Role, why: &str) -> Problem {
+    if role == Role::Starting {
+        Problem::new(
+            ProblemKind::Starting,
+            why,
+            "If this lasts, see the node's log, and check that its peers run",
+        )
+    } else {
+        Problem::new(ProblemKind::Stopped, why, "Remove the cause, and start the node again")
     }
 }
 
@@ -118,7 +139,8 @@ impl Health {
             (Stage::Started, Some(node)) => node.status().await,
             (Stage::Started, None) => Status::without_node(Role::Stopped, SHUT_DOWN.into()),
             (Stage::Starting(why), Some(node)) => {
-                let status = node.status().await;
+                let mut status = node.status().await;
+                status.problems.insert(0, problem_of(Role::Starting, &why));
                 let why = match &status.problem {
                     Some(cause) if status.leader.is_some() => format!("{why}; {cause}"),
                     _ => why,

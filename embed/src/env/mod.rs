@@ -8,13 +8,16 @@
 //! | `state_dir` | The real directory of a state on disk, and the names of its files |
 //! | `backup_file`, `partial` | Write and read one backup, under a temporary name until it is complete |
 //! | `health` | The handle for health checks |
+//! | `build`, `replay_note` | The identity of the executable, and the file that says where a replay has died |
 
 pub(crate) mod backup_file;
+pub(crate) mod build;
 pub mod environment;
 mod health;
 mod machine;
 pub(crate) mod partial;
 mod random;
+pub(crate) mod replay_note;
 pub(crate) mod state_dir;
 
 use std::pin::Pin;

@@ -20,7 +20,7 @@ use serde_path_to_error::{Deserializer as Tracked, Track};
 
 use super::{
     fingerprint::{Fingerprint, difference},
-    markers::{FAILURE, REFUSAL},
+    markers::{FAILED_STEP, FAILURE, REFUSAL},
     tagged,
     walk::type_path,
 };
@@ -93,6 +93,7 @@ fn decode_message_pack<T: DeserializeOwned>(body: &[u8]) -> Result<T, CodecError
 
 /// The formats that every member of the cluster can read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[allow(unreachable_pub, reason = "`Replicate` needs it, which Rust overlooks before 1.95")]
 pub enum Formats {
     /// A member runs the first release of this crate.
     First,
@@ -195,6 +196,19 @@ pub(crate) fn write_failure(why: &str, out: &mut Vec<u8>) {
 pub(crate) fn write_refusal(why: &str, out: &mut Vec<u8>) {
     out.push(REFUSAL);
     out.extend_from_slice(why.as_bytes());
+}
+
+/// Appends the reply to a command that has failed. Replicas cache it, so it has no text, which differs between builds.
+pub(crate) fn write_failed_step(index: u64, position: u32, out: &mut Vec<u8>) {
+    out.push(FAILED_STEP);
+    out.extend_from_slice(&index.to_le_bytes());
+    out.extend_from_slice(&position.to_le_bytes());
+}
+
+/// Returns the index and the position, if `reply` is from [`write_failed_step`].
+pub(crate) fn failed_step_in(reply: &[u8]) -> Option<(u64, u32)> {
+    let (index, position) = reply.strip_prefix(&[FAILED_STEP])?.split_first_chunk()?;
+    Some((u64::from_le_bytes(*index), u32::from_le_bytes(position.try_into().ok()?)))
 }
 
 /// Returns the reason, if `reply` is from [`write_refusal`].

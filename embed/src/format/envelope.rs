@@ -15,6 +15,7 @@ pub(crate) const BYTES: usize = 1 + 6 * 8;
 pub(crate) const DEPOSED: &[u8] = &[ENVELOPE];
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[allow(unreachable_pub, reason = "`Replicate` needs it, which Rust overlooks before 1.95")]
 pub struct Envelope {
     /// The only term in which the command may be applied, or 0 for any.
     pub(crate) fence: u64,

@@ -13,7 +13,8 @@ use super::walk::{Error, MAX_DEPTH, is_ordered};
 /// Returns the hash of `value`, or `None` if it is too deep or its serialization fails.
 pub(crate) fn of<T: Serialize>(value: &T) -> Option<u64> {
     let splits = LISTS.get().is_some();
-    value.serialize(Hasher { depth: 0, splits, place: 0 }).ok().map(|digest| digest.hash)
+    let digest = value.serialize(Hasher { depth: 0, splits, place: 0 });
+    digest.map_err(|error| ERROR.set(Some(error.0))).ok().map(|digest| digest.hash)
 }
 
 /// The hash of a state, with the order of its lists apart from its contents.
@@ -35,6 +36,8 @@ pub(crate) struct StateHash {
 thread_local! {
     /// Collects the lists during [`StateHash::of`]. An application's `state_hash` can return only one number.
     static LISTS: Cell<Option<StateHash>> = const { Cell::new(None) };
+    /// Why the last hash has failed. An application's `state_hash` can only return `None`.
+    static ERROR: Cell<Option<String>> = const { Cell::new(None) };
 }
 
 impl StateHash {
@@ -52,6 +55,15 @@ impl StateHash {
         LISTS.set(Some(Self::default()));
         let contents = state_hash()?;
         Some(Self { contents, ..LISTS.get()? })
+    }
+
+    /// Like [`StateHash::of`], but tells a default hash that has failed from one that is turned off.
+    pub(crate) fn try_of(state_hash: impl FnOnce() -> Option<u64>) -> Result<Option<Self>, String> {
+        ERROR.set(None);
+        match Self::of(state_hash) {
+            None => ERROR.take().map_or(Ok(None), Err),
+            hash => Ok(hash),
+        }
     }
 
     /// Wraps a hash in which the order already counts.

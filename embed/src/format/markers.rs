@@ -33,5 +33,8 @@ pub(crate) const ON_DISK: u8 = 0xf7;
 /// In a snapshot, precedes the [hash](super::hash::StateHash) of the state in its two parts.
 pub(crate) const SPLIT_HASH: u8 = 0xf6;
 
+/// Starts the reply to a command that has failed. Its index and position follow, as 8 and 4 little-endian bytes.
+pub(crate) const FAILED_STEP: u8 = 0xf5;
+
 /// The first bytes of the snapshots and backups of a [`Node`](crate::Node).
 pub(crate) const SNAPSHOT_MAGIC: &[u8; 4] = b"QREP";

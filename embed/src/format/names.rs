@@ -17,6 +17,7 @@ const MAX_ROUTES: usize = 10_000;
 
 /// The names that one release knows.
 #[derive(Clone, Default, Debug)]
+#[allow(unreachable_pub, reason = "`Replicate` needs it, which Rust overlooks before 1.95")]
 pub struct Names {
     pub(crate) application: Application,
     variants: Vec<Variant>,
@@ -35,6 +36,7 @@ pub(crate) struct Application {
 
 /// A variant of an enum in a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[allow(unreachable_pub, reason = "`Replicate` needs it, which Rust overlooks before 1.95")]
 pub struct Variant {
     /// The path of the enum.
     parent: String,
@@ -117,6 +119,28 @@ impl Variant {
         let _unencodable = walk::walk(value, &mut finder as &mut dyn Visitor);
         finder.is_found
     }
+}
+
+/// Returns the variants with which `value` begins, as in `Order::Cancel`. They hold none of its data.
+pub(crate) fn leading_variants<T: Serialize>(value: &T) -> Option<String> {
+    struct Leading(Vec<&'static str>);
+
+    impl Visitor for Leading {
+        fn visit(&mut self, token: Token<'_>) -> Result<(), walk::Error> {
+            match token {
+                Token::UnitVariant { name, .. } | Token::Open(Group::Variant { name, .. }) => {
+                    self.0.push(name);
+                }
+                Token::Open(Group::Some | Group::Newtype(_)) => {}
+                _ => return Err(walk::Error(String::new())),
+            }
+            Ok(())
+        }
+    }
+
+    let mut leading = Leading(Vec::new());
+    let _stopped = walk::walk(value, &mut leading as &mut dyn Visitor);
+    (!leading.0.is_empty()).then(|| leading.0.join("::"))
 }
 
 impl std::fmt::Display for Variant {

@@ -6,23 +6,25 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{NodeId, Term};
+use quorate_core::{Index, NodeId, Term};
 use tokio::{
     sync::watch,
     task::JoinSet,
-    time::{Instant, timeout_at},
+    time::{Instant, timeout, timeout_at},
 };
 
 use super::{
     backup::{Progress, Schedule},
-    confirmation::DISPUTE,
+    confirmation::dispute,
     envelope_writer::EnvelopeWriter,
     guard::Guard,
     shared::{CheckPolicy, NodeShared},
     submit::{Limits, Submitter},
+    tasks::{EARLY_TASKS, TASKS, Task},
 };
 use crate::{
     cluster::AnyMember,
+    confirm::Step,
     env::{
         BoxedFuture, Health,
         backup_file::{self, Source},
@@ -31,6 +33,9 @@ use crate::{
     replica::DowncastReplica,
     state::{Flag, Kind},
 };
+
+/// How long a read waits for the verdict on a failed step.
+const VERDICT_TICKS: u32 = 5;
 
 /// The settings that a node needs once its member runs.
 pub(crate) struct Options {
@@ -71,6 +76,7 @@ impl AnyNode {
             monitor,
             file: member.node_file(),
             survey: member.survey(),
+            member_problems: member.problems.clone(),
             policy: options.policy,
             kind: options.kind,
             release: options.release,
@@ -84,6 +90,7 @@ impl AnyNode {
             switching: tokio::sync::Mutex::default(),
             stopped: member.stop_reason(),
             backups,
+            is_stalled: Flag::default(),
             is_hash_arbitrary: false.into(),
         });
         shared.guard.attach(&shared);
@@ -92,19 +99,26 @@ impl AnyNode {
         let mut node = Self { member, shared, tasks: JoinSet::new() };
         Box::pin(async move {
             node.shared.remove_partial_backups().await;
-            node.tasks.spawn(node.shared.clone().run_early_tasks());
+            node.spawn(EARLY_TASKS);
             if let Err(stopped) = node.until_ready(options).await {
                 node.member.shutdown().await;
                 return Err(node.shared.monitor.fault().cloned().unwrap_or(stopped));
             }
 
             node.shared.has_started.set(true);
-            node.tasks.spawn(node.shared.clone().run_tasks());
+            node.spawn(TASKS);
             if let Some(schedule) = options.backups.clone() {
                 node.spawn_backups(schedule, report);
             }
             Ok(node)
         })
+    }
+
+    fn spawn(&mut self, tasks: &[Task]) {
+        for &(name, task) in tasks {
+            let shared = self.shared.clone();
+            self.tasks.spawn(async move { shared.supervise(name, &|| task(&shared)).await });
+        }
     }
 
     async fn until_ready(&self, options: &Options) -> Result<(), Stopped> {
@@ -120,14 +134,13 @@ impl AnyNode {
     }
 
     fn spawn_backups(&mut self, schedule: Schedule, report: watch::Sender<Progress>) {
-        let raft = self.shared.raft.clone();
-        let cluster = self.member.client.cluster;
+        let shared = self.shared.clone();
         self.tasks.spawn(async move {
-            tokio::select! {
-                biased;
-                _ = raft.stopped() => {}
-                () = schedule.run(&raft, cluster, report) => {}
-            }
+            let run = || {
+                Box::pin(schedule.clone().run(&shared.raft, shared.cluster, report.clone()))
+                    as BoxedFuture<'_, ()>
+            };
+            shared.supervise("writes backups", &run).await;
         });
     }
 
@@ -190,12 +203,48 @@ impl AnyNode {
         })
     }
 
+    /// Returns the error for the caller of a command that has failed.
+    pub(super) fn failed_step(&self, step: Step) -> BoxedFuture<'_, Error> {
+        Box::pin(async move {
+            // A follower knows the panic's text once it has got there too.
+            let _behind = self.shared.raft.read_stale(|_| ()).await;
+            Error::Panicked { index: Index(step.index), why: self.shared.explain_failure(step) }
+        })
+    }
+
+    /// Waits until a read may be repeated that has met an undecided failure. The first call sets the `deadline`.
+    pub(super) fn wait_for_verdict(&self, deadline: &mut Option<Instant>) -> BoxedFuture<'_, Result<()>> {
+        let deadline =
+            *deadline.get_or_insert_with(|| Instant::now() + self.shared.policy.tick * VERDICT_TICKS);
+        Box::pin(async move {
+            match timeout_at(deadline, self.shared.monitor.until_decided()).await {
+                Ok(()) if Instant::now() < deadline => Ok(()),
+                _ => Err(Error::Unavailable(
+                    "a command has failed on this node, and awaits its verdict".into(),
+                )),
+            }
+        })
+    }
+
     pub(super) fn reset_clock(&self) -> BoxedFuture<'_, Result<()>> {
         Box::pin(self.explained(self.shared.reset_clock()))
     }
 
     pub(super) fn backup(&self, file: PathBuf, source: Source) -> BoxedFuture<'_, Result<()>> {
-        Box::pin(self.explained(backup_file::save(&self.shared.raft, self.shared.cluster, source, file)))
+        Box::pin(self.explained(async move {
+            let NodeShared { raft, cluster, monitor, .. } = &*self.shared;
+            let mut deadline = None;
+
+            // A state cannot be copied while a failed step awaits its verdict.
+            loop {
+                self.wait_for_verdict(&mut deadline).await?;
+                let last_failure = monitor.failures.last_index();
+                let saved = backup_file::save(raft, *cluster, source, file.clone()).await;
+                if saved.is_ok() || monitor.failures.last_index() == last_failure {
+                    return saved;
+                }
+            }
+        }))
     }
 
     pub(super) fn keep_state(&self, member: NodeId) -> BoxedFuture<'_, Result<()>> {
@@ -226,21 +275,28 @@ impl AnyNode {
 
     pub(super) fn shutdown(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
-            let shared = &self.shared;
-            shared.tick_before_shutdown().await;
-
-            if shared.monitor.confirms() && shared.policy.compares {
-                shared.confirm_before_shutdown().await;
-            } else {
-                shared.record_hash().await;
-            }
-
-            // The next release may not reproduce this one's state, and a sole node has nobody to fetch it from.
-            if shared.policy.adopts && shared.stop_reason().is_none() {
-                shared.leave_the_past().await;
-            }
+            self.shared.unless_stalled(self.prepare_shutdown()).await;
             self.member.shutdown().await;
         })
+    }
+
+    async fn prepare_shutdown(&self) {
+        let shared = &self.shared;
+        shared.tick_before_shutdown().await;
+
+        // The next release could not tell what this one does at the step.
+        let _still_undecided = timeout(shared.policy.tick, shared.monitor.until_decided()).await;
+
+        if shared.monitor.confirms() && shared.policy.compares {
+            shared.confirm_before_shutdown().await;
+        } else {
+            shared.record_hash().await;
+        }
+
+        // The next release may not reproduce this one's state, and a sole node has nobody to fetch it from.
+        if shared.policy.adopts && shared.stop_reason().is_none() {
+            shared.leave_the_past().await;
+        }
     }
 
     /// Replaces the runtime's reason for stopping with the cluster's, which may be a removal.
@@ -256,6 +312,7 @@ impl AnyNode {
 fn too_much_unconfirmed() -> Error {
     Error::Unavailable(format!(
         "the command was not applied, because the log cannot be compacted until the state is confirmed. Either most \
-         voters are far behind, or {DISPUTE}"
+         voters are far behind, or {}",
+        dispute()
     ))
 }

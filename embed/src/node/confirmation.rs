@@ -12,15 +12,23 @@ use super::{
     shared::{NodeShared, POLL},
 };
 use crate::{
-    confirm::{Count, Standing},
+    confirm::{Cause, Count, Standing},
+    problem::{Problem, ProblemKind},
     replica::Control,
 };
 
 /// A start or a shutdown waits this many ticks for the members' reports. They may be busy, or repairing their states.
 const REPORT_TICKS: u32 = 3;
 
-/// What to do about a dispute.
-pub(super) const DISPUTE: &str = "the members' states differ, and no majority agrees on one. Start the missing members, \
+pub(super) fn dispute() -> Problem {
+    Problem::new(
+        ProblemKind::Disputed,
+        "the members' states differ, and no majority agrees on one",
+        END_DISPUTE,
+    )
+}
+
+const END_DISPUTE: &str = "Start the missing members, \
     roll back a new release, or restart a node whose memory may be corrupt. If that does not help, call `keep_state` \
     for the member whose state to keep, or start that member once with `stop_on_divergence(false)`";
 
@@ -29,7 +37,7 @@ pub(super) const DISPUTE: &str = "the members' states differ, and no majority ag
 pub(super) enum Unconfirmed {
     #[error("this node's state is not the one that its cluster has confirmed")]
     Departed,
-    #[error("{DISPUTE}")]
+    #[error("{}", dispute())]
     Disputed,
     #[error("the state is being replaced")]
     Replaced,
@@ -121,12 +129,14 @@ impl NodeShared {
             match self.confirm_briefly().await {
                 Ok(()) | Err(Unconfirmed::Unanswered) => return,
                 Err(Unconfirmed::Disputed) => {
-                    error!(node = %self.raft.id(), "this node is waiting: {DISPUTE}");
+                    error!(node = %self.raft.id(), "this node is waiting: {}", dispute());
                     let is_settled = self.monitor.until(|standing| (!standing.is_disputed()).then_some(()));
                     let _reminds = timeout(self.policy.tick * TICKS_PER_COMPARISON, is_settled).await;
                 }
-                // Until most nodes are rolled back, every busy second makes this one depart again.
-                Err(Unconfirmed::Departed) if self.policy.adopts => return self.until_not_departed().await,
+                // Until this node runs the others' release, every busy second makes this one depart again.
+                Err(Unconfirmed::Departed) if self.policy.adopts || self.is_overruled_by_verdict() => {
+                    return self.until_not_departed().await;
+                }
                 Err(Unconfirmed::Departed) => self.until_not_departed().await,
                 Err(Unconfirmed::Replaced | Unconfirmed::NoQuorum) => sleep(POLL).await,
             }
@@ -165,6 +175,10 @@ impl NodeShared {
         self.monitor.until(|standing| standing.departure.is_none().then_some(())).await;
     }
 
+    fn is_overruled_by_verdict(&self) -> bool {
+        self.monitor.standing().departure.is_some_and(|it| matches!(it.cause, Cause::Verdict { .. }))
+    }
+
     fn is_deadlocked(&self) -> bool {
         self.monitor.standing().count.as_ref().is_some_and(Count::is_deadlocked)
     }
@@ -174,16 +188,20 @@ impl NodeShared {
     /// Proposes this node's reports.
     pub(super) async fn report_forever(&self) {
         let node = self.raft.id().0;
-        let find_due = |standing: &Standing| {
+        self.propose_whatever_is_due(|standing| {
             let report = standing.due_report(node, !self.policy.stops).map(Control::Report);
             let matched = || standing.due_match(node).map(Control::Matched);
             report
                 .or_else(matched)
                 .or_else(|| standing.needs_comparison(node).then_some(Control::Compare(())))
-        };
+        })
+        .await;
+    }
 
+    /// Proposes what `find_due` returns, until that changes. Never returns.
+    pub(super) async fn propose_whatever_is_due(&self, find_due: impl Fn(&Standing) -> Option<Control>) {
         loop {
-            let due = self.monitor.until(find_due).await;
+            let due = self.monitor.until(&find_due).await;
             let _repeated_if_still_due = self.raft.propose(due.clone()).await;
 
             // The leader may have replied before this node applied the entry.
@@ -230,7 +248,7 @@ impl NodeShared {
                 if self.has_arbitrary_hash().await {
                     self.monitor.update_standing(|standing| standing.is_arbitrary = true);
                 } else {
-                    error!(node = %self.raft.id(), "no node is ready: {DISPUTE}");
+                    error!(node = %self.raft.id(), "no node is ready: {}", dispute());
                 }
                 wait = self.check_interval() * TICKS_PER_COMPARISON;
             }

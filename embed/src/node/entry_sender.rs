@@ -13,7 +13,7 @@ use quorate_runtime_tokio::{
 };
 use tokio::{
     sync::oneshot,
-    time::{Instant, timeout_at},
+    time::{Instant, timeout, timeout_at},
 };
 
 use super::envelope_writer::{ConfirmedTime, EnvelopeWriter};
@@ -25,6 +25,9 @@ use crate::{
 
 /// The pause between two attempts on the same leader grows from the first value to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
+
+/// How long one attempt waits for a verdict, before the call can time out.
+const VERDICT_PATIENCE: Duration = Duration::from_millis(100);
 
 /// An encoded command, and the caller that waits for its reply.
 pub(super) struct Call {
@@ -172,8 +175,13 @@ struct Proposer {
 }
 
 impl Proposer {
-    /// Keeps retries out of the log while the replicas would not apply them.
-    fn check_not_held(&self) -> Result<(), ProposeError> {
+    /// Keeps attempts out of the log while the replicas would not apply them, or would not reply.
+    async fn check_not_held(&self) -> Result<(), ProposeError> {
+        if self.monitor.failures.are_undecided.get() {
+            let decided = timeout(VERDICT_PATIENCE, Box::pin(self.monitor.until_decided())).await;
+            let what = "a command has failed on this node, and awaits its verdict";
+            decided.map_err(|_| ProposeError::Overloaded { what: what.into() })?;
+        }
         if self.monitor.is_held.get() { Err(held()) } else { Ok(()) }
     }
 }
@@ -182,12 +190,12 @@ impl Propose for Proposer {
     type Error = ProposeError;
 
     async fn propose(&self, command: sessions::Command) -> Result<sessions::Reply, ProposeError> {
-        self.check_not_held()?;
+        self.check_not_held().await?;
         session_reply(self.raft.propose(command).await?)
     }
 
     async fn try_propose(&self, command: sessions::Command) -> Result<sessions::Reply, ProposeError> {
-        self.check_not_held()?;
+        self.check_not_held().await?;
         session_reply(self.raft.try_propose(command).await?)
     }
 
@@ -201,7 +209,7 @@ fn session_reply(reply: AnyReply) -> Result<sessions::Reply, ProposeError> {
         ReplicaReply::Session(reply) => Ok(reply),
         ReplicaReply::Held => Err(held()),
         ReplicaReply::Withheld => {
-            Err(ProposeError::Unknown { why: "the leader is repairing its state".into() })
+            Err(ProposeError::Unknown { why: "the leader cannot vouch for its reply yet".into() })
         }
         reply @ ReplicaReply::Members(_) => Err(ProposeError::Reply { why: format!("unexpected {reply:?}") }),
     }

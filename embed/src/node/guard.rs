@@ -48,7 +48,12 @@ impl SnapshotGuard for Guard {
         let needs_confirmation = self.is_on() && self.monitor.confirms();
         let node = self.node.get().and_then(Weak::upgrade);
 
+        let is_withdrawn = self.monitor.is_withdrawn.get();
+
         Box::pin(async move {
+            if !needs_confirmation && is_withdrawn {
+                return Err(Unconfirmed::Departed.to_string());
+            }
             if !needs_confirmation {
                 return Ok(());
             }
@@ -70,7 +75,7 @@ impl SnapshotGuard for Guard {
     }
 
     fn is_in_doubt(&self) -> bool {
-        self.is_on() && self.monitor.standing().is_in_doubt()
+        self.monitor.is_withdrawn.get() || (self.is_on() && self.monitor.standing().is_in_doubt())
     }
 
     fn obsolete_through(&self) -> Index {

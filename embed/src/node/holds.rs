@@ -100,6 +100,11 @@ impl NodeShared {
             return;
         }
 
+        // A confirmation would let the step stand, which this state lacks.
+        if !self.monitor.standing().is_decided() {
+            return;
+        }
+
         // The others fetch this snapshot, so it must exist before they give up their states.
         let node = self.raft.id();
         if let Err(error) = self.raft.snapshot().await {

@@ -5,10 +5,16 @@ use std::{fmt::Display, future::pending};
 use bytes::Bytes;
 use quorate_core::Term;
 use tokio::time::{Instant, sleep};
-use tracing::warn;
+use tracing::error;
 
 use super::{Node, shared::NodeShared};
-use crate::{env::BoxedFuture, error::Stopped, format::Formats, state::Typed};
+use crate::{
+    env::BoxedFuture,
+    error::Stopped,
+    format::{Formats, printable},
+    problem::{Backoff, Problem, ProblemKind, catch_future},
+    state::Typed,
+};
 
 impl<S: Typed> Node<S> {
     /// Runs `task` each time that this node becomes the leader, and cancels it when that leadership ends. Returns once
@@ -19,8 +25,9 @@ impl<S: Typed> Node<S> {
     /// state has all that earlier ones will ever write. Fence other systems yourself: a deposed leader's task can run
     /// for a moment beside its successor.
     ///
-    /// If the task returns an error, that is logged, and it starts again after an election timeout. If it returns
-    /// `Ok`, it runs again in this node's next leadership.
+    /// If the task returns an error, it starts again after an election timeout. If it panics, that pause doubles each time,
+    /// up to 60 election timeouts. Both are logged, and shown in the [status](crate::Status::problems). If it returns `Ok`,
+    /// it runs again in this node's next leadership.
     ///
     /// ```
     /// # #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
@@ -71,22 +78,39 @@ impl<S: Typed> Node<S> {
         E: Display,
     {
         let Some(term) = term else { return pending().await };
+        let shared = self.shared();
+        let mut backoff = Backoff::new(shared.policy.tick);
         loop {
-            if self.shared().has_settled(term).await {
-                match task(self.fenced(term)).await {
-                    Ok(()) => break,
-                    Err(error) => {
-                        warn!(node = %self.id(), %error, "the leader's task failed, and will start again");
-                    }
+            if !shared.has_settled(term).await {
+                sleep(shared.policy.tick).await;
+                continue;
+            }
+
+            let run = async { task(self.fenced(term)).await.map_err(|error| printable(error)) };
+            match catch_future(run).await {
+                Ok(Ok(())) => break,
+                Ok(Err(error)) => {
+                    shared.report_leader_task(&format!("failed: {error}"));
+                    sleep(shared.policy.tick).await;
+                }
+                Err(panic) => {
+                    shared.report_leader_task(&panic.to_string());
+                    backoff.wait().await;
                 }
             }
-            sleep(self.shared().policy.tick).await;
         }
         pending::<()>().await;
     }
 }
 
 impl NodeShared {
+    fn report_leader_task(&self, outcome: &str) {
+        let advice = "It will start again. If it keeps failing, correct it";
+        let problem = Problem::new(ProblemKind::Task, format!("the leader's task {outcome}"), advice);
+        error!(node = %self.raft.id(), "{problem}");
+        self.monitor.problems.note("leads", problem);
+    }
+
     async fn until_term_as_leader_is_not(&self, term: Option<Term>) {
         loop {
             let changed = self.raft.leader_changed();

@@ -11,6 +11,8 @@
 //! | `confirmation`, `guard` | Confirm the state in the log, and let only a confirmed one be stored |
 //! | `repair`, `holds` | Replace a state that is not the confirmed one; choose one in a dispute |
 //! | `divergence` | Records and compares the state's hash while a member runs a release without confirmations |
+//! | `verdicts` | Vote on the steps that have failed, and have a half-changed state rebuilt |
+//! | `tasks`, `stalls` | List the supervised tasks; notice a state machine that is stuck |
 //! | `ticks`, `skew` | Drive the replicated clock; report and correct its error |
 //! | `leader`, `status`, `backup` | Tasks on the leader, health checks, and backups |
 
@@ -27,27 +29,33 @@ mod membership;
 mod repair;
 mod shared;
 mod skew;
+mod stalls;
 mod startup;
 mod status;
 mod submit;
+mod tasks;
 mod ticks;
+mod verdicts;
 mod versions;
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
 use quorate_core::{Index, NodeId, Term};
 use quorate_runtime_tokio as runtime;
+use quorate_runtime_tokio::Consistency;
 use quorate_transport_quic::Credentials;
 use tokio::time::Instant;
 
-#[cfg(doc)]
-use crate::{env::Health, error::Error};
 use crate::{
+    confirm::Step,
     env::{Probe as _, Status, backup_file::Source},
     error::{Result, Stopped},
+    format::codec,
     replica::Replica,
     state::{Adapter as _, Events, Reading, Replicate, events::Topic},
 };
+#[cfg(doc)]
+use crate::{env::Health, error::Error};
 use shared::NodeShared;
 
 pub(crate) use any::{AnyNode, Options};
@@ -113,6 +121,11 @@ impl<S: Replicate> Node<S> {
         let command = S::PrivateAdapter::encode(command, shared.monitor.formats())?;
 
         let reply = self.any().propose(command, required_version, self.fence, deadline).await?;
+        if S::PrivateAdapter::KIND.is_typed()
+            && let Some((index, position)) = codec::failed_step_in(&reply)
+        {
+            return Err(self.any().failed_step(Step { index, position }).await);
+        }
         S::PrivateAdapter::decode(reply)
     }
 
@@ -126,7 +139,7 @@ impl<S: Replicate> Node<S> {
         &self,
         read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Result<R> {
-        self.finish(self.raft().read(|replica| Self::begin_read(replica, read)).await).await
+        self.read_decided(Consistency::Linearizable, read, Self::begin_read).await?.finish().await
     }
 
     /// Like [`Node::read`], but needs no quorum. The state includes every command that **this** node has
@@ -139,7 +152,7 @@ impl<S: Replicate> Node<S> {
         &self,
         read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Result<R> {
-        self.finish(self.raft().read_stale(|replica| Self::begin_read(replica, read)).await).await
+        self.read_decided(Consistency::Stale, read, Self::begin_read).await?.finish().await
     }
 
     /// Returns this node's id.
@@ -166,7 +179,7 @@ impl<S: Replicate> Node<S> {
         self.shared().clone().is_ready().await
     }
 
-    /// Returns this node's role, leader, lag, version and divergence. Needs no quorum. A follower asks the leader for
+    /// Returns this node's role, leader, lag, version and divergence. Needs no quorum, and answers even if `apply` hangs. A follower asks the leader for
     /// its commit index, and waits up to half an election timeout for that.
     pub async fn status(&self) -> Status {
         self.shared().clone().status().await
@@ -293,6 +306,9 @@ impl<S: Replicate> Node<S> {
     }
 
     /// Stops the node gracefully. On return, the data directory and the port can be used again.
+    ///
+    /// If a command or a read does not return within about eight election timeouts, its thread is left behind. That keeps
+    /// the directory of a state on disk locked.
     pub async fn shutdown(&self) {
         self.any().shutdown().await;
     }
@@ -308,10 +324,24 @@ impl<S: Replicate> Node<S> {
         }
     }
 
-    async fn finish<R>(&self, begun: Result<Reading<R>, runtime::ReadError>) -> Result<R> {
-        match begun {
-            Ok(reading) => reading.finish().await,
-            Err(error) => Err(self.any().explain(error.into()).await),
+    /// Calls `begin` with `input` on a replica that awaits no verdict.
+    async fn read_decided<I: Send + 'static, T: Send + 'static>(
+        &self,
+        consistency: Consistency,
+        mut input: I,
+        begin: fn(&Replica<S::Machine>, I) -> T,
+    ) -> Result<T> {
+        let mut deadline = None;
+        loop {
+            let attempt = move |replica: &Replica<_>| {
+                if replica.is_undecided() { Err(input) } else { Ok(begin(replica, input)) }
+            };
+            input = match self.raft().read_with(consistency, attempt).await {
+                Ok(Ok(begun)) => return Ok(begun),
+                Ok(Err(unused)) => unused,
+                Err(error) => return Err(self.any().explain(error.into()).await),
+            };
+            self.any().wait_for_verdict(&mut deadline).await?;
         }
     }
 
@@ -334,12 +364,11 @@ impl<S: Replicate> Node<S> {
         read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Result<(R, Events<S::Event>)> {
         let topic = self.inner.events.clone();
-        let begin =
-            move |replica: &Replica<_>| (Self::begin_read(replica, read), Events::of(&topic, Index(0)));
-        match self.raft().read(begin).await {
-            Ok((reading, events)) => Ok((reading.finish().await?, events)),
-            Err(error) => Err(self.any().explain(error.into()).await),
-        }
+        let begin = |replica: &Replica<_>, (read, topic)| {
+            (Self::begin_read(replica, read), Events::of(&topic, Index(0)))
+        };
+        let (reading, events) = self.read_decided(Consistency::Linearizable, (read, topic), begin).await?;
+        Ok((reading.finish().await?, events))
     }
 }
 

@@ -7,7 +7,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info, warn};
 
 use super::{divergence::TICKS_PER_COMPARISON, shared::NodeShared};
-use crate::{confirm::Departure, error::Stopped, replica::Control};
+use crate::{
+    confirm::{Cause, Departure, Standing},
+    error::{ROLL_BACK, Stopped},
+    problem::{Problem, ProblemKind},
+    replica::Control,
+};
 
 /// A replica that departs again within this many ticks of a repair stops. Its release or its machine is at fault.
 const PROBATION_TICKS: u32 = 600;
@@ -15,16 +20,21 @@ const PROBATION_TICKS: u32 = 600;
 /// A node that adopts the confirmed state chooses a member's once it has got no confirmed snapshot for this many ticks.
 const TICKS_BEFORE_CHOICE: u32 = TICKS_PER_COMPARISON;
 
+/// The pause after a snapshot that has had no effect grows with the square of the attempts, up to about a minute.
+const MAX_ATTEMPTS_COUNTED: u32 = 25;
+
 impl NodeShared {
     /// Handles each departure. Never returns.
     pub(super) async fn repair_forever(&self) {
         let mut repaired_at: Option<Instant> = None;
         loop {
-            let Departure { index, .. } = self.monitor.until(|standing| standing.departure).await;
+            let Departure { index, cause, .. } = self.monitor.until(|standing| standing.departure).await;
             let node = self.raft.id();
-            if !self.policy.stops {
+            if !self.policy.stops && !cause.is_outcome() {
                 error!(%node, %index, "this node serves another state than its cluster has confirmed");
-                self.until_not_departed().await;
+                let has_ended =
+                    |it: &Standing| it.departure.is_none_or(|it| it.cause.is_outcome()).then_some(());
+                self.monitor.until(has_ended).await;
                 self.leave_the_past().await;
                 continue;
             }
@@ -43,6 +53,7 @@ impl NodeShared {
             }
 
             error!(%node, %index, "this node's state is not the confirmed one; it serves nothing until it has a peer's");
+            let began = Instant::now();
             tokio::select! {
                 biased;
                 () = self.avoid_leadership() => {}
@@ -50,8 +61,13 @@ impl NodeShared {
                 () = self.announce_if_rolled_back() => {}
                 () = self.replace_state(departure) => {}
             }
-            if !departure.is_overruled {
-                repaired_at = Some(Instant::now());
+            match departure.cause {
+                Cause::Hash => repaired_at = Some(Instant::now()),
+                Cause::Choice => {}
+                // A client may repeat the command, and each repair costs a peer a snapshot.
+                Cause::Failure(_) | Cause::Verdict { .. } => {
+                    sleep(began.elapsed().min(self.policy.tick * TICKS_PER_COMPARISON)).await;
+                }
             }
         }
     }
@@ -72,10 +88,23 @@ impl NodeShared {
     fn reason_to_stop(&self, departure: Departure, is_on_probation: bool) -> Option<Stopped> {
         let is_alone =
             self.monitor.standing().count.as_ref().is_some_and(|it| it.voters == [self.raft.id().0]);
-        let is_excused = self.policy.adopts || departure.is_overruled;
         let is_release_wrong = !self.has_started.get() && !departure.is_inherited;
+        let is_excused = self.policy.adopts
+            || match departure.cause {
+                Cause::Hash => false,
+                Cause::Failure(_) => !is_release_wrong,
+                Cause::Choice | Cause::Verdict { .. } => true,
+            };
         if !is_alone && (is_excused || !(is_release_wrong || is_on_probation)) {
             return None;
+        }
+
+        if let Cause::Failure(step) | Cause::Verdict { step, .. } = departure.cause
+            && !self.policy.adopts
+        {
+            return Some(Stopped::Incompatible {
+                why: format!("{}. {ROLL_BACK}", self.explain_failure(step)),
+            });
         }
 
         let index = Index(departure.index);
@@ -130,10 +159,12 @@ impl NodeShared {
     async fn replace_state(&self, departure: Departure) {
         let node = self.raft.id();
         let restores = self.monitor.standing().restores;
-        self.set_state_aside(departure.index).await;
+        if !departure.cause.is_outcome() {
+            self.set_state_aside(departure.index).await;
+        }
 
         let mut waiting_since = Instant::now();
-        for attempt in 1.. {
+        for attempt in 1_u32.. {
             let current = self.monitor.standing().clone();
             let Some(Departure { index, .. }) = current.departure.filter(|_| current.restores == restores)
             else {
@@ -143,11 +174,14 @@ impl NodeShared {
             self.move_past_own_snapshot().await;
             let Err(error) = self.raft.replace_state(self.sources(), Index(index)).await else {
                 // Whatever has kept it from taking effect may do so again.
-                sleep(self.policy.tick / 10).await;
+                let is_restored = self.monitor.until(|it| (it.restores != restores).then_some(()));
+                let pause = self.policy.tick / 10 * attempt.min(MAX_ATTEMPTS_COUNTED).pow(2);
+                let _retries = timeout(pause, is_restored).await;
                 continue;
             };
             warn!(%node, %error, "{}", self.repair_problem());
-            if self.policy.adopts && waiting_since.elapsed() >= self.policy.tick * TICKS_BEFORE_CHOICE {
+            let may_choose = self.policy.adopts || departure.cause.is_outcome();
+            if may_choose && waiting_since.elapsed() >= self.policy.tick * TICKS_BEFORE_CHOICE {
                 self.choose_remaining_state().await;
                 waiting_since = Instant::now();
             }
@@ -194,18 +228,25 @@ impl NodeShared {
 
     /// Returns the other members that have had the confirmed state.
     fn sources(&self) -> Vec<NodeId> {
-        let members = self.monitor.standing().count.as_ref().map(|count| count.confirmed.members.clone());
-        members.into_iter().flatten().map(NodeId).filter(|member| *member != self.raft.id()).collect()
+        let standing = self.monitor.standing();
+        let mut members =
+            standing.count.as_ref().map(|count| count.confirmed.members.clone()).unwrap_or_default();
+        if let Some(Departure { cause: Cause::Verdict { witness, .. }, .. }) = standing.departure {
+            members.retain(|member| *member != witness);
+            members.insert(0, witness);
+        }
+        members.into_iter().map(NodeId).filter(|member| *member != self.raft.id()).collect()
     }
 
-    pub(super) fn repair_problem(&self) -> String {
+    pub(super) fn repair_problem(&self) -> Problem {
         let sources: Vec<_> = self.sources().iter().map(ToString::to_string).collect();
-        format!(
-            "this node's state is not the confirmed one, and it waits for a snapshot from one of the nodes [{}]. If \
-             they were rolled back too, start one with the release that has computed that state, and roll it back once \
-             the others are ready. If most members are lost, call `keep_state` on one that serves",
+        let what = format!(
+            "this node's state is not the confirmed one, and it waits for a snapshot from one of the nodes [{}]",
             sources.join(", ")
-        )
+        );
+        let advice = "If they no longer run the release that has computed that state, start one with it, until the others \
+            are ready. If most members are lost, call `keep_state` on one that serves";
+        Problem::new(ProblemKind::Diverged, what, advice)
     }
 
     /// On a node that has gone on with another state than was confirmed, makes sure that no start replays that past.

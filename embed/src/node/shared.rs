@@ -19,6 +19,7 @@ use super::{backup, guard::Guard, submit::Submitter, versions::Offer};
 use crate::{
     cluster::{NodeFile, Survey},
     error::Stopped,
+    problem::{ProblemKind, Problems},
     replica::{AnyReplica, DowncastReplica},
     state::{Flag, Kind, Monitor},
 };
@@ -34,6 +35,8 @@ pub(super) struct NodeShared {
     pub(super) monitor: Arc<Monitor>,
     pub(super) file: NodeFile,
     pub(super) survey: Survey,
+    /// What has gone wrong in the tasks of its cluster member.
+    pub(super) member_problems: Arc<Problems>,
     pub(super) policy: CheckPolicy,
     pub(super) kind: Kind,
     /// The version of the application's release.
@@ -53,6 +56,8 @@ pub(super) struct NodeShared {
     pub(super) switching: tokio::sync::Mutex<()>,
     pub(super) stopped: watch::Receiver<Option<Stopped>>,
     pub(super) backups: watch::Receiver<backup::Progress>,
+    /// The state machine has finished nothing for a while.
+    pub(super) is_stalled: Flag,
     /// Equal states were found to have different hashes.
     pub(super) is_hash_arbitrary: AtomicBool,
 }
@@ -61,6 +66,8 @@ pub(super) struct NodeShared {
 pub(crate) struct CheckPolicy {
     /// The shortest pause between two checks: the election timeout.
     pub(crate) tick: Duration,
+    /// Tells this build of the application from others.
+    pub(crate) build: u64,
     /// Whether replicas compare their hashes.
     pub(crate) compares: bool,
     /// Whether a node gives up a state that is not its cluster's.
@@ -72,50 +79,14 @@ pub(crate) struct CheckPolicy {
 }
 
 impl NodeShared {
-    /// Confirms and repairs the state, until the node stops. A start depends on this: a learner is promoted only after it.
-    pub(super) async fn run_early_tasks(self: Arc<Self>) {
-        let confirm = async {
-            self.catch_up().await;
-            tokio::select! {
-                biased;
-                () = self.report_forever() => {}
-                () = self.tend_holds() => {}
-                () = self.watch_disputes() => {}
-            }
-        };
-        tokio::select! {
-            biased;
-            _ = self.raft.stopped() => {}
-            () = self.monitor.must_stop.notified() => self.raft.shutdown().await,
-            () = self.repair_forever() => {}
-            () = confirm => {}
-        }
-    }
-
-    /// Compares hashes, switches versions and drives the clock, from the end of the start until the node stops.
-    pub(super) async fn run_tasks(self: Arc<Self>) {
-        let compare = async {
-            self.compare_outside_the_log().await;
-            self.compare_in_the_log().await;
-        };
-        let envelopes = self.submitter.envelopes();
-        tokio::select! {
-            biased;
-            _ = self.raft.stopped() => {}
-            () = self.stop_if_outvoted(), if self.policy.stops => {}
-            () = compare, if self.policy.compares => {}
-            () = self.follow_versions() => {}
-            () = self.drive_timers() => {}
-            () = envelopes.keep_surveying(self.policy.tick), if envelopes.uses_context => {}
-        }
-    }
-
     /// Waits until the replica has applied everything that was committed before the start, and tells it.
-    async fn catch_up(&self) {
+    pub(super) async fn catch_up(&self) {
         while self.raft.read(|_| ()).await.is_err() {
             sleep(POLL).await;
         }
         self.monitor.has_caught_up.set(true);
+        self.monitor.failures.stop_noting();
+        self.monitor.problems.clear("replay", ProblemKind::Crashed);
         self.monitor.update_standing(|_| {});
     }
 
@@ -164,8 +135,17 @@ impl NodeShared {
         self.raft.inspect(move |machine| read(replica(machine))).await
     }
 
-    /// Runs a read of the whole state. Once it has begun, it may take longer than the runtime's timeout.
+    /// Runs a read of the whole state, unless that is undecided. Once it has begun, it may take longer than the runtime's
+    /// timeout.
     pub(super) async fn read_slowly<R: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn AnyReplica) -> R + Send + 'static,
+    ) -> Option<R> {
+        self.read_regardless(|replica| (!replica.is_undecided()).then(|| read(replica))).await.flatten()
+    }
+
+    /// Like [`NodeShared::read_slowly`], for a read that does not touch the application's state.
+    pub(super) async fn read_regardless<R: Send + 'static>(
         &self,
         read: impl FnOnce(&dyn AnyReplica) -> R + Send + 'static,
     ) -> Option<R> {

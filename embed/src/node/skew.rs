@@ -8,6 +8,7 @@ use super::shared::NodeShared;
 use crate::{
     cluster::CLOCK_TOLERANCE,
     error::{Error, Result},
+    problem::{Problem, ProblemKind},
     replica::Control,
 };
 
@@ -20,24 +21,27 @@ impl NodeShared {
     }
 
     /// Describes a condition of the clock that may need an operator.
-    pub(super) fn clock_problem(&self) -> Option<String> {
+    pub(super) fn clock_problem(&self) -> Option<Problem> {
         let envelopes = self.submitter.envelopes();
-        match self.clock_skew() {
-            None if envelopes.needs_time() => {
-                Some(format!("commands wait, because {}", envelopes.clock.problem()))
-            }
-            Some(skew) if skew > CLOCK_TOLERANCE => Some(format!(
-                "the service's time is {} s ahead of the nodes' clocks. If those are right, call `Node::reset_clock`",
-                skew.as_secs()
-            )),
+        let (what, advice) = match self.clock_skew() {
+            None if envelopes.needs_time() => (
+                format!("commands wait, because {}", envelopes.clock.problem()),
+                "Check that the nodes reach each other, and that their clocks are right",
+            ),
+            Some(skew) if skew > CLOCK_TOLERANCE => (
+                format!("the service's time is {} s ahead of the nodes' clocks", skew.as_secs()),
+                "If those are right, call `Node::reset_clock`",
+            ),
             None | Some(_) => {
                 let error = envelopes.clock.own_error().filter(|error| *error > CLOCK_TOLERANCE)?;
-                Some(format!(
+                let what = format!(
                     "this node's clock differs from its peers' by {} s, and is ignored",
                     error.as_secs()
-                ))
+                );
+                (what, "Correct it")
             }
-        }
+        };
+        Some(Problem::new(ProblemKind::Clock, what, advice))
     }
 
     /// Implements [`Node::reset_clock`](crate::Node::reset_clock).

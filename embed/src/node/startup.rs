@@ -21,9 +21,8 @@ impl NodeShared {
         // A snapshot may have skipped the entry of the recorded hash.
         self.monitor.set_replaying(false);
         self.until_caught_up().await;
-        if self.policy.stops {
-            self.until_not_departed().await;
-        }
+        self.monitor.until_decided().await;
+        self.monitor.until(|_| (!self.monitor.is_withdrawn.get()).then_some(())).await;
         self.check_timers().await;
 
         while !has_published(members).await {

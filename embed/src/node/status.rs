@@ -7,32 +7,39 @@ use quorate_runtime_tokio::{Agreement, BoxFuture};
 use tokio::time::timeout;
 
 use super::{
-    confirmation::{DISPUTE, Unconfirmed},
+    confirmation::{Unconfirmed, dispute},
     shared::NodeShared,
 };
 use crate::{
     env::{Probe, Role, Status},
     error::Stopped,
+    problem::{Problem, ProblemKind},
 };
 
 impl NodeShared {
     /// Returns why this node's state cannot be trusted.
-    fn state_problem(&self) -> Option<String> {
-        let (has_departed, is_disputed) = {
-            let standing = self.monitor.standing();
-            (standing.departure.is_some(), standing.is_disputed())
-        };
-        match (has_departed, self.policy.stops) {
+    fn state_problem(&self) -> Option<Problem> {
+        let has_departed = self.monitor.standing().departure.is_some();
+        match (has_departed, self.monitor.is_withdrawn.get()) {
             (true, true) => Some(self.repair_problem()),
-            (true, false) => Some(Unconfirmed::Departed.to_string()),
-            (false, _) => is_disputed.then(|| DISPUTE.to_owned()),
+            (true, false) => {
+                let advice = "Restart it without `stop_on_divergence(false)`, and it fetches a peer's";
+                Some(Problem::new(ProblemKind::Diverged, Unconfirmed::Departed.to_string(), advice))
+            }
+            (false, _) => self.monitor.standing().is_disputed().then(dispute),
         }
+    }
+
+    async fn read_when_decided(&self) -> bool {
+        self.monitor.until_decided().await;
+        self.raft.read(|_| ()).await.is_ok()
     }
 
     async fn is_disputed_before_gate(&self) -> bool {
         let Agreement { confirmed, disputed, .. } = self.agreement();
         let is_comparable = self.monitor.comparable_since().is_some_and(|since| disputed >= since);
-        !self.monitor.confirms() && is_comparable && disputed > confirmed && !self.has_arbitrary_hash().await
+        let is_harmless = || timeout(self.policy.tick / 2, self.has_arbitrary_hash());
+        !self.monitor.confirms() && is_comparable && disputed > confirmed && is_harmless().await != Ok(true)
     }
 }
 
@@ -43,9 +50,9 @@ impl Probe for NodeShared {
 
     fn is_ready(self: Arc<Self>) -> BoxFuture<bool> {
         Box::pin(async move {
-            let read = timeout(self.policy.tick, self.raft.read(|_| ())).await;
+            let read = timeout(self.policy.tick, self.read_when_decided()).await;
             let is_outvoted = self.outvoted_at(&self.agreement()).is_some();
-            read == Ok(Ok(()))
+            read == Ok(true)
                 && self.state_problem().is_none()
                 && (!is_outvoted || self.has_arbitrary_hash().await)
         })
@@ -79,6 +86,10 @@ impl Probe for NodeShared {
             let switch_problem =
                 self.current_offer().problem.filter(|_| self.release > self.monitor.version());
             let problems = [state_problem, switch_problem, self.clock_problem(), backups.problem()];
+            let mut problems: Vec<_> = problems.into_iter().flatten().collect();
+            problems.extend(self.monitor.problems.list());
+            problems.extend(self.member_problems.list());
+            problems.sort_by_key(|problem| problem.kind);
 
             Status {
                 role: match progress.leadership.role {
@@ -91,7 +102,12 @@ impl Probe for NodeShared {
                 version,
                 is_diverged,
                 clock_skew: self.clock_skew(),
-                problem: problems.into_iter().flatten().reduce(|first, second| format!("{first}; {second}")),
+                problem: problems
+                    .iter()
+                    .map(ToString::to_string)
+                    .reduce(|first, second| format!("{first}; {second}")),
+                problems,
+                failed_steps: self.monitor.standing().count.as_ref().map_or(0, |count| count.verdicts.failed),
                 is_backup_overdue: backups.is_overdue(),
             }
         })

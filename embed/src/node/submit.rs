@@ -21,6 +21,7 @@ use crate::{
     env::BoxedFuture,
     error::{Error, Result},
     format::{batch, envelope::DEPOSED},
+    problem::Supervisor,
 };
 
 /// How many batches may be in flight.
@@ -75,7 +76,12 @@ impl Submitter {
             let (queue, waiting) = mpsc::channel(2 * MAX_COMMANDS);
             let waiting = Arc::new(Mutex::new(waiting));
             for _ in 0..LANES {
-                lanes.spawn(lane(sender.clone(), waiting.clone(), batch_size));
+                let mut supervisor = Supervisor::new(&sender.envelopes.monitor.problems, "proposes commands");
+                let sender = sender.clone();
+                let waiting = waiting.clone();
+                lanes.spawn(async move {
+                    while supervisor.run(lane(&sender, &waiting, batch_size)).await.is_none() {}
+                });
             }
             queue
         });
@@ -151,13 +157,13 @@ impl Submitter {
     }
 }
 
-/// The lanes end only with their runtime.
+/// A lane drops its calls only with its runtime, or if it panics.
 fn abandoned() -> Error {
-    Error::Unknown("the node's runtime was shut down".into())
+    Error::Unknown("the node's runtime was shut down, or its task has panicked".into())
 }
 
 /// Proposes whatever is waiting, one batch at a time.
-async fn lane(sender: Arc<EntrySender>, waiting: Arc<Mutex<mpsc::Receiver<Call>>>, size: usize) {
+async fn lane(sender: &EntrySender, waiting: &Mutex<mpsc::Receiver<Call>>, size: usize) {
     let join = |calls: &[Call], time| {
         let envelope = sender.envelopes.seal(Bytes::new(), time);
         batch::join(&envelope, calls.iter().map(|call| &call.command)).expect("the commands are small")

@@ -53,6 +53,11 @@ impl NodeShared {
         if self.monitor.formats() == Formats::First {
             return false;
         }
+
+        // Otherwise a backlog of timers that panic would keep the waiting replies and reads from ever leaving.
+        if self.monitor.failures.are_undecided.get() {
+            return false;
+        }
         let result = self.submitter.submit_tick(Instant::now() + self.policy.tick).await;
         result.inspect_err(|error| debug!(node = %self.raft.id(), %error, "a tick failed")).is_ok()
     }

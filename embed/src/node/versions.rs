@@ -16,6 +16,7 @@ use crate::{
     error::{Error, Result, Stopped},
     format::names::Variant,
     members::RaftMembers,
+    problem::{Problem, ProblemKind},
     replica::{Control, Due, InitialPiece},
 };
 
@@ -37,7 +38,7 @@ pub(super) struct Offer {
     /// The version that it offers, or `None` until it has rehearsed.
     version: Option<u32>,
     /// Why it does not offer its release's, or why its last attempt to switch has failed.
-    pub(super) problem: Option<String>,
+    pub(super) problem: Option<Problem>,
 }
 
 /// Who wants a switch.
@@ -163,7 +164,7 @@ impl NodeShared {
     }
 
     async fn why_not_due(&self) -> Result<String> {
-        let own = self.current_offer().problem;
+        let own = self.current_offer().problem.map(|problem| problem.to_string());
         let offers = self.inspect(|replica| replica.offers()).await?;
         let behind =
             offers.iter().filter(|(_, version)| *version < self.release).map(|(node, _)| node.to_string());
@@ -267,16 +268,17 @@ impl NodeShared {
                 Some((Ok(()), _)) => self.update_offer(|offer| offer.version = Some(release)),
                 // There is no previous version to go on with.
                 Some((Err(why), true)) => return self.stop_and_wait(Stopped::Incompatible { why }).await,
-                Some((Err(why), false)) => self.withdraw_offer(&format!("{why}. {CORRECT_IT}")),
+                Some((Err(why), false)) => self.withdraw_offer(&why, CORRECT_IT),
                 None => sleep(POLL).await,
             }
         }
     }
 
-    fn withdraw_offer(&self, why: &str) {
+    fn withdraw_offer(&self, why: &str, advice: &str) {
         let version = self.monitor.version();
         let problem =
             format!("the cluster stays at version {version}, and does not switch to {}: {why}", self.release);
+        let problem = Problem::new(ProblemKind::Migration, problem, advice);
         error!(node = %self.raft.id(), "{problem}");
         self.update_offer(|offer| *offer = Offer { version: Some(version), problem: Some(problem) });
     }
@@ -353,10 +355,9 @@ impl NodeShared {
 
         // Each further attempt would write as much again.
         if matches!(error, Error::Backup(_)) {
-            self.withdraw_offer(&format!(
-                "it needs a backup first ({error}). Make room, or set `Builder::backups` to a directory that has some. \
-                 Then restart this node, or call `switch_version`"
-            ));
+            let advice = "Make room, or set `Builder::backups` to a directory that has some. Then restart this node, or \
+                call `switch_version`";
+            self.withdraw_offer(&format!("it needs a backup first ({error})"), advice);
             self.announce().await;
         }
         Err(error)
@@ -378,9 +379,9 @@ impl NodeShared {
             Some(Ok(())) => Ok(()),
             Some(Err(why)) => {
                 // Otherwise the switch would still be due, and each attempt would pause the cluster.
-                self.withdraw_offer(&format!("{why}. {CORRECT_IT}"));
+                self.withdraw_offer(&why, CORRECT_IT);
                 self.announce().await;
-                Err(Error::Refused(self.current_offer().problem.unwrap_or(why)))
+                Err(Error::Refused(self.current_offer().problem.map_or(why, |problem| problem.to_string())))
             }
             None => {
                 Err(Error::Unavailable("the state machine is busy, so the state was not switched".into()))

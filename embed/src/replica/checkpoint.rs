@@ -7,7 +7,7 @@ use super::{
     Replica,
     snapshot::{read_message, write_message},
 };
-use crate::confirm::Report;
+use crate::confirm::{Cause, Report};
 
 /// The changes of a replay stay in memory until it is verified, but for no more checkpoints than this. The replay
 /// may be long, or wait for a follower that needs a snapshot.
@@ -50,6 +50,11 @@ impl<M: StateMachine> Replica<M> {
             return Ok(None);
         }
 
+        // A release that can apply the step must be able to try it again.
+        if self.is_undecided() {
+            return Ok(None);
+        }
+
         let own = self.monitor.standing().own.clone().into_iter();
         let own = own.map(|(comparison, hash)| Report { comparison, hash, ..Report::default() }).collect();
         let departed_at = self.monitor.standing().departure.map(|departure| departure.index);
@@ -83,7 +88,7 @@ impl<M: StateMachine> Replica<M> {
         standing.own = history.own.iter().map(|own| (own.comparison, own.hash)).collect();
         standing.is_inherited = true;
         if let Some(index) = history.departed_at {
-            standing.depart(index, true, false);
+            standing.depart(index, true, Cause::Hash);
         }
         Ok(())
     }

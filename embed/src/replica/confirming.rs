@@ -6,9 +6,10 @@ use tracing::{info, warn};
 
 use super::{Control, Keep, Replica};
 use crate::{
-    confirm::{Count, Hold, Matched, Report},
+    confirm::{Cause, Count, Hold, Matched, Report},
     format::{hash::StateHash, markers::CONTROL},
     members::RaftMembers,
+    problem::catch,
 };
 
 /// What a node has chosen to do about differing states.
@@ -22,18 +23,30 @@ pub(crate) struct Checks {
     pub(crate) adopts: bool,
     /// Commands are refused once their entries have this size since the oldest open comparison.
     pub(crate) max_unconfirmed: u64,
+    /// See [`Builder::stop_on_panic`](crate::Builder::stop_on_panic).
+    pub(crate) stops_at_panic: bool,
+    /// See [`Failure::build`](crate::confirm::Failure::build).
+    pub(crate) build: u64,
 }
 
 impl Checks {
-    pub(super) const DEFAULT: Self =
-        Self { compares: true, enforces: true, adopts: false, max_unconfirmed: u64::MAX };
+    pub(super) const DEFAULT: Self = Self {
+        compares: true,
+        enforces: true,
+        adopts: false,
+        max_unconfirmed: u64::MAX,
+        stops_at_panic: true,
+        build: 0,
+    };
 }
 
 impl<M: StateMachine> Replica<M> {
     // ---- entries ----
 
     pub(super) fn begin_confirming(&mut self, index: Index, members: &RaftMembers) {
-        self.count = Some(Count::default());
+        // A replay looks for verdicts before it gets here, so in a restored cluster they continue the old ones.
+        let verdicts = self.count.take().map(|count| count.verdicts.for_new_cluster()).unwrap_or_default();
+        self.count = Some(Count { verdicts, ..Count::default() });
         self.monitor.set_changed_at(index.0);
         self.follow_members(index, members);
         self.compare(index);
@@ -94,13 +107,16 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Notes the latest confirmation that `entries` show. Checking that one is enough, so a replica that catches up
-    /// need not hash its state for each second of the past.
-    pub(super) fn skip_comparisons_in(&mut self, entries: &[Run]) {
+    /// need not hash its state for each second of the past. Also notes their verdicts.
+    pub(super) fn look_at(&mut self, entries: &[Run]) {
         for entry in entries.iter().flatten() {
-            if let [CONTROL, message @ ..] = entry.payload
-                && let Some(Control::Report(report)) = Control::read(message)
-            {
-                self.known_confirmation = self.known_confirmation.max(report.basis);
+            let [CONTROL, message @ ..] = entry.payload else { continue };
+            match Control::read(message) {
+                Some(Control::Report(report)) => {
+                    self.known_confirmation = self.known_confirmation.max(report.basis);
+                }
+                Some(Control::Verdict(verdict)) => self.expect_verdict(entry.id, &verdict),
+                _ => {}
             }
         }
     }
@@ -124,8 +140,12 @@ impl<M: StateMachine> Replica<M> {
             return;
         }
 
+        // The rebuild comes by here again.
+        if self.broken_at.is_some() && !self.is_withdrawn() {
+            return;
+        }
         if self.has_given_up {
-            return self.depart(index, true);
+            return self.depart(index, Cause::Choice);
         }
 
         // A state machine may buffer its changes until it is flushed.
@@ -156,9 +176,16 @@ impl<M: StateMachine> Replica<M> {
 
     pub(super) fn split_hash(&self) -> Option<StateHash> {
         let began = Instant::now();
-        let hash = StateHash::of(|| self.machine().state_hash());
+        let hash = catch(|| StateHash::try_of(|| self.machine().state_hash()));
         self.monitor.hashed().took = began.elapsed();
-        hash
+
+        let hash = hash.unwrap_or_else(|panic| Err(format!("it {panic}")));
+        self.monitor.problems.judge_serialization(
+            "hash",
+            "hashed, so it is not compared",
+            hash.as_ref().err(),
+        );
+        hash.ok().flatten()
     }
 
     /// Changes the count, and checks this replica if that has confirmed a comparison.
@@ -171,6 +198,11 @@ impl<M: StateMachine> Replica<M> {
 
         let index = self.count.as_ref().map_or(0, |count| count.confirmed.index);
         let own = self.monitor.standing().own.remove(&index);
+
+        // A broken replica does not know its outcomes. The rebuild comes by here again.
+        if self.broken_at.is_none() {
+            self.overrule_failures_through(index);
+        }
         if let Some(own) = own {
             self.check(own, true);
         }
@@ -179,7 +211,7 @@ impl<M: StateMachine> Replica<M> {
     /// If nothing has changed since the last confirmation, checks `own` against it, and returns whether it matches.
     pub(super) fn check_at_rest(&self, own: impl FnOnce() -> Option<StateHash>) -> Option<bool> {
         let confirmed = self.count.as_ref()?.confirmed.index;
-        let is_at_rest = confirmed >= self.monitor.changed_at();
+        let is_at_rest = confirmed >= self.monitor.changed_at() && !self.has_given_up;
 
         // The hash of a hand-written state machine is comparable only within a run. Nor could it be repaired alone.
         let is_comparable = self.is_typed()
@@ -196,7 +228,7 @@ impl<M: StateMachine> Replica<M> {
         let is_arbitrary = was_arbitrary || (differs && self.has_arbitrary_hash());
         let is_chosen = is_new && confirmed.is_chosen;
         if differs && !is_arbitrary {
-            self.depart(Index(confirmed.index), is_chosen);
+            self.depart(Index(confirmed.index), if is_chosen { Cause::Choice } else { Cause::Hash });
             return false;
         }
 
@@ -207,7 +239,7 @@ impl<M: StateMachine> Replica<M> {
             standing.is_witness = confirmed.hash.is_none() || (own.is_some() && !is_arbitrary);
             standing.is_inherited = false;
             // Any other replica that has departed must be repaired, even if later commands have hidden the difference.
-            standing.departure.take_if(|_| is_chosen || !self.checks.enforces);
+            standing.departure.take_if(|it| is_chosen || !(self.checks.enforces || it.cause.is_outcome()));
             self.monitor.is_withdrawn.set(standing.departure.is_some());
         });
         if was_withdrawn && !self.is_withdrawn() {
@@ -216,10 +248,10 @@ impl<M: StateMachine> Replica<M> {
         true
     }
 
-    pub(super) fn depart(&self, index: Index, is_overruled: bool) {
-        self.monitor.is_withdrawn.set(self.checks.enforces);
+    pub(super) fn depart(&self, index: Index, cause: Cause) {
+        self.monitor.is_withdrawn.set(self.is_withdrawn() || self.checks.enforces || cause.is_outcome());
         self.monitor.update_standing(|standing| {
-            standing.depart(index.0, !self.monitor.has_caught_up.get(), is_overruled);
+            standing.depart(index.0, !self.monitor.has_caught_up.get(), cause);
         });
     }
 
@@ -233,14 +265,14 @@ impl<M: StateMachine> Replica<M> {
         {
             warn!(%index, %error, "this release cannot apply an entry, and will fetch the state from a peer");
             self.has_given_up = true;
-            self.depart(index, false);
+            self.depart(index, Cause::Hash);
         }
     }
 
     /// Starts again from a snapshot, which was confirmed.
-    pub(super) fn trust_snapshot(&mut self) {
+    pub(super) fn trust_snapshot(&mut self, is_rebuild: bool) {
         self.has_given_up = false;
-        self.known_confirmation = 0;
+        self.known_confirmation = if is_rebuild { self.monitor.standing().confirmed() } else { 0 };
         self.unconfirmed_bytes = 0;
         self.monitor.is_full.set(false);
         self.monitor.is_withdrawn.set(false);
@@ -266,6 +298,8 @@ impl<M: StateMachine> Replica<M> {
             let open = count.iter().flat_map(|count| &count.open);
             standing.own.retain(|index, _| open.clone().any(|comparison| comparison.index == *index));
             standing.count = count;
+            standing.set_undecided(&self.undecided);
+            standing.broken_at = self.broken_at.map(|index| index.0);
         });
     }
 }

@@ -14,7 +14,7 @@ use super::{
     release::{CONFIRM_PROTOCOL, RESET_PROTOCOL},
 };
 use crate::{
-    confirm::{Matched, Report},
+    confirm::{Matched, Replies, Report, Verdict, Vote},
     error::Stopped,
     format::{envelope::Envelope, markers::CONTROL},
     members::RaftMembers,
@@ -55,6 +55,12 @@ pub(crate) enum Control {
     /// Ends a hold, in place of `Migrate` with a switch.
     #[prost(message, tag = "12")]
     EndHold(EndHold),
+    #[prost(message, tag = "13")]
+    Vote(Vote),
+    #[prost(message, tag = "14")]
+    Verdict(Verdict),
+    #[prost(message, tag = "15")]
+    Replies(Replies),
 }
 
 /// Makes a member's state the confirmed one, once it has written a snapshot and reported.
@@ -94,7 +100,7 @@ pub(crate) struct InitialPiece {
 
 #[derive(prost::Message)]
 struct Frame {
-    #[prost(oneof = "Control", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    #[prost(oneof = "Control", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15")]
     control: Option<Control>,
 }
 
@@ -203,6 +209,9 @@ impl<M: StateMachine> Replica<M> {
             Some(Control::Announce(announcement)) => self.announce(announcement),
             Some(Control::Hold(member)) => self.hold_for_switch(entry.id, envelope, member),
             Some(Control::EndHold(end)) => self.end_hold(index, end),
+            Some(Control::Vote(vote)) => self.count_vote(vote),
+            Some(Control::Verdict(verdict)) => self.apply_verdict(entry.id, &verdict),
+            Some(Control::Replies(replies)) => self.set_replier(entry.id, replies),
             Some(Control::Recovered(former)) => {
                 info!(%index, former = %ClusterId(former), "the cluster was recovered from a single node");
                 self.has_writes = true;
@@ -245,7 +254,7 @@ impl<M: StateMachine> Replica<M> {
             self.error = Some(format!("cannot read the cluster's initial state: {error}"));
             return;
         }
-        self.recorded = Some(Recorded { version: 0, initial_hash: self.machine().state_hash(), protocol: 0 });
+        self.recorded = Some(Recorded { version: 0, initial_hash: self.whole_hash(), protocol: 0 });
     }
 
     /// Migrates in the entry at `index`, as if that were `entry`.
@@ -261,7 +270,8 @@ impl<M: StateMachine> Replica<M> {
         // A state that is about to be replaced has not been rehearsed on.
         self.has_given_up |= self.monitor.is_withdrawn.get();
         if !self.has_given_up {
-            let switch = Switch { entry, envelope, versions, applied_at: index };
+            let switch =
+                Switch { entry, envelope, versions, applied_at: index, fires_timers: self.count.is_none() };
             self.adapter.switch_version(self.sessions.machine_mut(), switch);
         }
         info!(%index, "the application's state is at version {to}");

@@ -12,7 +12,9 @@ use quorate_runtime_tokio::AnyMachine;
 
 use super::{Announcement, Due, Replica};
 use crate::{
+    confirm::Step,
     format::{CodecError, Formats, envelope::Envelope},
+    problem::catch,
     state::{Adapter, Kind, Replicate, Switch},
 };
 
@@ -25,6 +27,8 @@ pub(crate) trait AnyReplica {
     fn has_arbitrary_hash(&self) -> bool;
     fn can_reset_clock(&self) -> bool;
     fn takes_snapshots(&self) -> bool;
+    /// Returns whether the application's state must not be used, because a failed step awaits its verdict.
+    fn is_undecided(&self) -> bool;
     /// If nothing has changed since the last confirmation, returns whether the state still matches it.
     fn check_at_rest(&self) -> Option<bool>;
     /// Returns the index of the membership that the member list reflects.
@@ -54,7 +58,8 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
     }
 
     fn export(&self) -> Result<Bytes, CodecError> {
-        self.adapter.export(self.machine())
+        catch(|| self.adapter.export(self.machine()))
+            .unwrap_or_else(|panic| Err(CodecError::Encode(format!("its serde code {panic}"))))
     }
 
     fn initial_hash(&self) -> Option<u64> {
@@ -73,6 +78,10 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
         Self::can_reset_clock(self)
     }
 
+    fn is_undecided(&self) -> bool {
+        Self::is_undecided(self)
+    }
+
     fn takes_snapshots(&self) -> bool {
         self.is_typed() || self.machine().freeze().is_some()
     }
@@ -86,11 +95,13 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
     }
 
     fn check_timers(&self) -> Result<(), String> {
-        self.adapter.check_timers(self.machine())
+        catch(|| self.adapter.check_timers(self.machine()))
+            .unwrap_or_else(|panic| Err(format!("decoding the command of a pending timer {panic}")))
     }
 
     fn rehearse(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String> {
-        Self::rehearse(self, version, envelope)
+        catch(|| Self::rehearse(self, version, envelope))
+            .unwrap_or_else(|panic| Err(format!("copying, encoding or hashing the state {panic}")))
     }
 
     fn due_announcement(&self, node: NodeId, offers: u32, is_manual: bool) -> Option<Announcement> {
@@ -119,6 +130,7 @@ pub(super) trait AnyAdapter<M>: Debug + Send + Sync + UnwindSafe + RefUnwindSafe
     fn check_timers(&self, machine: &M) -> Result<(), String>;
     fn reset_clock(&self, machine: &mut M, entry: LogId, envelope: Envelope);
     fn report_gap(&self, machine: &M);
+    fn release_events(&self, machine: &M, undecided: Option<Step>);
     fn configure(&self, machine: &mut M, formats: Formats, version: u32, confirms: bool);
     fn export(&self, machine: &M) -> Result<Bytes, CodecError>;
     fn has_arbitrary_hash(&self, machine: &M) -> bool;
@@ -154,7 +166,11 @@ impl<S: Replicate> AnyAdapter<S::Machine> for PhantomData<fn(S)> {
     }
 
     fn report_gap(&self, machine: &S::Machine) {
-        S::PrivateAdapter::report_gap(machine);
+        S::PrivateAdapter::sinks(machine).inspect(|sinks| sinks.0.report_gap());
+    }
+
+    fn release_events(&self, machine: &S::Machine, undecided: Option<Step>) {
+        S::PrivateAdapter::sinks(machine).inspect(|sinks| sinks.0.release(undecided));
     }
 
     fn configure(&self, machine: &mut S::Machine, formats: Formats, version: u32, confirms: bool) {

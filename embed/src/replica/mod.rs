@@ -6,6 +6,7 @@
 mod checkpoint;
 mod confirming;
 mod control;
+mod deciding;
 mod erased;
 mod release;
 mod snapshot;
@@ -24,7 +25,7 @@ use tokio::time::Instant;
 use tracing::error;
 
 use crate::{
-    confirm::{Count, Standing},
+    confirm::{Count, Failure, Standing, Step},
     env::RecordedHash,
     error::{Error, Stopped},
     format::{
@@ -33,7 +34,8 @@ use crate::{
         names::Names,
     },
     members::{Change, Kind, MemberList, MembershipError, RaftMembers, Receipt, Registry, Update},
-    state::{Adapter as _, Monitor, Replicate},
+    problem::catch,
+    state::{Adapter as _, Kind as StateKind, Monitor, Replicate},
 };
 use control::Recorded;
 use erased::AnyAdapter;
@@ -93,6 +95,14 @@ pub struct Replica<M> {
     unconfirmed_bytes: u64,
     /// The application's state is no longer maintained, and must be replaced by a snapshot.
     has_given_up: bool,
+    /// The steps that have failed here and await their verdicts, in order.
+    undecided: Vec<Failure>,
+    /// Where the last verdict ends that the entries at hand show.
+    decided_ahead: Step,
+    /// The entry of a step that has left the state in memory half changed, until the node restores its own snapshot.
+    broken_at: Option<Index>,
+    /// The log is being applied again up to this entry. The node must not learn of the past meanwhile.
+    rebuilds_until: Option<Index>,
 }
 
 /// **Advanced.** The reply of a [`Replica`].
@@ -105,8 +115,7 @@ pub enum ReplicaReply {
     Members(Result<Receipt, MembershipError>),
     /// The session command was not applied, because the cluster is paused for a moment. Repeat it.
     Held,
-    /// The session command was applied, but this replica's state is not the confirmed one. Repeat it, and the next
-    /// leader replies.
+    /// The session command was applied, but this replica cannot vouch for its reply. Repeat it.
     Withheld,
 }
 
@@ -150,7 +159,14 @@ impl<M: StateMachine> Replica<M> {
             known_confirmation: 0,
             unconfirmed_bytes: 0,
             has_given_up: false,
+            undecided: Vec::new(),
+            decided_ahead: Step::default(),
+            broken_at: None,
+            rebuilds_until: None,
         };
+        if matches!(S::PrivateAdapter::KIND, StateKind::Memory { .. }) {
+            replica.monitor.origin.set(replica.freeze_initial());
+        }
         replica.resume().map_err(|error| match error.downcast::<Stopped>() {
             Ok(stopped) => Error::Stopped(*stopped),
             Err(error) => Error::Start(format!("cannot read the state's checkpoint: {error}")),
@@ -165,6 +181,7 @@ impl<M: StateMachine> Replica<M> {
         self.monitor.is_withdrawn.set(checks.enforces && self.monitor.standing().departure.is_some());
         self.expected = hash.filter(|hash| hash.index > self.applied().index.0);
         self.monitor.set_replaying(self.expected.is_some());
+        self.publish(Index(1));
         self
     }
 
@@ -177,7 +194,7 @@ impl<M: StateMachine> Replica<M> {
     /// Hashes the application's state, and passes the hash to the monitor for the node file.
     fn record_hash(&self) -> Option<u64> {
         let began = Instant::now();
-        let hash = self.machine().state_hash();
+        let hash = self.whole_hash();
         let mut hashed = self.monitor.hashed();
         hashed.took = began.elapsed();
         // A hand-written state machine has no versions, so it may change its hash between releases.
@@ -187,9 +204,14 @@ impl<M: StateMachine> Replica<M> {
         hash
     }
 
+    /// Returns the application's hash. One that panics counts as none.
+    fn whole_hash(&self) -> Option<u64> {
+        catch(|| self.machine().state_hash()).ok().flatten()
+    }
+
     /// Returns whether equal states can have different hashes, in which case a difference proves nothing.
     fn has_arbitrary_hash(&self) -> bool {
-        self.adapter.has_arbitrary_hash(self.machine())
+        catch(|| self.adapter.has_arbitrary_hash(self.machine())).unwrap_or(false)
     }
 
     /// Returns `false` for a hand-written state machine.
@@ -208,16 +230,28 @@ impl<M: StateMachine> Replica<M> {
 
     /// Passes on what follows from the member list and the version, as of `index`.
     fn publish(&mut self, index: Index) {
-        self.monitor.publish(index, self.version(), self.all_run_this_protocol());
+        // Its state is going to be replaced or chosen, whatever the verdicts are.
+        if self.is_withdrawn() {
+            self.undecided.clear();
+        }
+
+        let version = self.version();
+        if self.rebuilds_until.is_none() {
+            self.monitor.publish(index, version, self.all_run_this_protocol());
+            self.monitor.failures.are_allowed.set(self.count.is_some());
+            self.monitor.failures.stop_at_panic.set(self.checks.stops_at_panic);
+            self.release_decided();
+            self.publish_count();
+        }
 
         let machine = self.sessions.machine_mut();
-        self.adapter.configure(machine, self.monitor.formats(), self.monitor.version(), self.count.is_some());
-        self.publish_count();
+        self.adapter.configure(machine, self.monitor.formats(), version, self.count.is_some());
     }
 
     /// Finishes the entry `id`.
     fn applied_entry(&mut self, id: LogId) {
         self.last = Some(id);
+        self.finish_rebuild(id.index);
         if !self.pieces.is_empty() && !self.takes_initial_state() {
             self.pieces = Vec::new();
         }
@@ -227,7 +261,7 @@ impl<M: StateMachine> Replica<M> {
         let RecordedHash { index, term, hash } = expected;
         // Otherwise a snapshot has skipped the entry, or the store is an older copy that never had it.
         let is_the_entry = (index, term) == (id.index.0, id.term.0) && self.monitor.is_replaying();
-        let differs = || self.machine().state_hash().is_some_and(|ours| ours != hash);
+        let differs = || self.whole_hash().is_some_and(|ours| ours != hash);
         if is_the_entry && self.apply_error().is_none() && differs() && !self.has_arbitrary_hash() {
             let changed = Stopped::StateChanged { index: Some(id.index) };
             // The hash may be that of a corrupt state. The comparison with the other members then decides.
@@ -295,9 +329,12 @@ impl<M: StateMachine> Replica<M> {
         if !is_idle {
             self.changed(entry.id.index, entry.payload.len() + ENTRY_OVERHEAD);
         }
+        self.collect_failures(entry.id.index);
         self.give_up_after_error(entry.id.index);
 
-        if self.monitor.is_withdrawn.get() { ReplicaReply::Withheld } else { ReplicaReply::Session(reply) }
+        // A registration shows nothing of the state.
+        let may_reply = self.may_reply() || matches!(reply, sessions::Reply::Registered { .. });
+        if may_reply { ReplicaReply::Session(reply) } else { ReplicaReply::Withheld }
     }
 
     /// Returns whether a hold keeps this entry from being applied.
@@ -336,11 +373,14 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     }
 
     fn is_brief(&self, entry: &Entry) -> bool {
-        !self.monitor.is_replaying() && self.sessions.is_brief(entry) && self.control_in(entry).is_none()
+        !self.monitor.is_replaying()
+            && !self.has_given_up
+            && self.sessions.is_brief(entry)
+            && self.control_in(entry).is_none()
     }
 
     fn look_ahead(&mut self, entries: &[Run]) {
-        self.skip_comparisons_in(entries);
+        self.look_at(entries);
     }
 
     fn membership(&mut self, id: LogId, membership: &Membership) {
@@ -390,6 +430,9 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     }
 
     fn state_hash(&self) -> Option<u64> {
+        if self.has_given_up {
+            return None;
+        }
         let state = if self.count.is_some() { self.current_hash()?.contents } else { self.record_hash()? };
         let members = u64::from(crc32c::crc32c(&self.members.encode_to_vec()));
         if self.all_run_this_protocol() {
@@ -402,7 +445,8 @@ impl<M: StateMachine> StateMachine for Replica<M> {
 
     /// An unverified replay is not compared: two nodes with the same wrong release could outvote the right one.
     fn is_hash_due(&self, entry: &Entry, scheduled: bool) -> bool {
-        (scheduled || entry.id.index == self.compare_at) && !self.monitor.is_replaying()
+        let is_comparable = !self.monitor.is_replaying() && !self.has_given_up && !self.is_undecided();
+        (scheduled || entry.id.index == self.compare_at) && is_comparable
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
@@ -410,14 +454,26 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     }
 
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
-        self.restore_all(state).inspect_err(|error| {
+        let is_whole = self.restore_all(state).inspect_err(|error| {
             if let Some(reason) = error.downcast_ref::<Stopped>() {
                 self.monitor.fail(reason.clone());
             }
         })?;
-        self.trust_snapshot();
-        self.restored_from = Some(self.members.cluster);
         let before = self.last.take().map_or(Index(0), |last| last.index);
+        let is_rebuild = self.follow_restore(before);
+        if is_whole {
+            if !is_rebuild || self.is_withdrawn() {
+                self.adapter.report_gap(self.machine());
+            }
+            self.trust_snapshot(is_rebuild);
+        } else {
+            self.has_given_up = true;
+        }
+
+        self.restored_from = Some(self.members.cluster);
+        if self.members.cluster != 0 {
+            self.monitor.origin.set(None);
+        }
         self.publish(before.plus(1));
         Ok(())
     }

@@ -4,11 +4,23 @@
 //! Version 1 is written while nothing is recorded, which is so for as long as a member runs the first release of this
 //! crate. Version 3 is written once [`Recorded::protocol`] is set, which 0.1.2 would ignore.
 
+use std::sync::{Arc, Weak};
+
 use prost::Message;
 use quorate_core::{Frozen, Sink, SnapshotInfo, Source, StateError, StateMachine};
+use tracing::error;
 
 use super::{PROTOCOL, Replica, control::Recorded, switching::Releases};
-use crate::{confirm::Count, error::Stopped, format::markers::SNAPSHOT_MAGIC, members::MemberList};
+use crate::{
+    confirm::Count,
+    error::Stopped,
+    format::markers::SNAPSHOT_MAGIC,
+    members::MemberList,
+    problem::{Problem, ProblemKind, catch},
+    state::Monitor,
+};
+
+const NOT_WRITTEN: &str = "written, so there is no snapshot or backup";
 
 /// Bounds the allocation for a message of a damaged snapshot.
 const MAX_MESSAGE_BYTES: u32 = 16 << 20;
@@ -40,19 +52,56 @@ impl<M: StateMachine> Replica<M> {
             return Some(Box::new(Postponed("the state is about to be replaced")));
         }
 
-        let sessions = self.sessions.freeze()?;
+        // A release that can apply the step must be able to try it again.
+        if self.is_undecided() {
+            return Some(Box::new(Postponed("a step has failed, and awaits its verdict")));
+        }
+
+        let sessions = match catch(|| self.sessions.freeze()) {
+            Ok(sessions) => sessions?,
+            Err(panic) => {
+                let why = format!("copying it {panic}");
+                self.monitor.problems.judge_serialization("snapshot", NOT_WRITTEN, Some(&why));
+                return Some(Box::new(Postponed("copying the state has panicked")));
+            }
+        };
         if self.is_unverified() {
             return Some(Box::new(Postponed("the replay of the log has not been verified yet")));
         }
         if !self.pieces.is_empty() {
             return Some(Box::new(Postponed("the initial state is still being replicated")));
         }
-        Some(Box::new(FrozenReplica { head: self.head(), sessions }))
+        Some(Box::new(FrozenReplica { head: self.head(), sessions, monitor: Arc::downgrade(&self.monitor) }))
     }
 
-    pub(super) fn restore_all(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
+    /// Captures the replica before its first entry.
+    pub(super) fn freeze_initial(&self) -> Option<Box<dyn Frozen>> {
+        let sessions = catch(|| self.sessions.freeze()).ok()??;
+        Some(Box::new(FrozenReplica { head: self.head(), sessions, monitor: Weak::new() }))
+    }
+
+    /// Returns whether the application's state was restored too.
+    pub(super) fn restore_all(&mut self, state: &mut dyn Source) -> Result<bool, StateError> {
         self.read_head(state)?;
-        self.sessions.restore(state)
+        let is_overruled = self.monitor.standing().departure.is_some_and(|it| it.cause.is_outcome());
+
+        match self.sessions.restore(state) {
+            // Most members may be in this position, and the one that has overruled them needs their votes.
+            Err(error) if is_overruled && !self.adapter.kind().is_on_disk() => {
+                let what = format!(
+                    "this release cannot read the state of the member that has overruled it: {error}"
+                );
+                let problem =
+                    Problem::new(ProblemKind::Diverged, what, "Start this node with that member's release");
+                error!("{problem}");
+                self.monitor.problems.set("snapshot", problem);
+                Ok(false)
+            }
+            restored => {
+                self.monitor.problems.clear("snapshot", ProblemKind::Diverged);
+                restored.map(|()| true)
+            }
+        }
     }
 
     pub(super) fn read_head(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
@@ -84,6 +133,7 @@ impl<M: StateMachine> Replica<M> {
         };
         self.count = gated.count;
         self.releases = gated.releases;
+        self.undecided = Vec::new();
         self.pieces = Vec::new();
 
         if self.required_protocol() > PROTOCOL {
@@ -143,12 +193,34 @@ pub(super) fn write_message(message: &impl Message, out: &mut dyn Sink) -> Resul
 struct FrozenReplica {
     head: Head,
     sessions: Box<dyn Frozen>,
+    /// Learns whether the state could be written.
+    monitor: Weak<Monitor>,
+}
+
+/// Tells the errors of a sink from those of the state that is written to it.
+struct Watched<'a> {
+    out: &'a mut dyn Sink,
+    has_failed: bool,
+}
+
+impl Sink for Watched<'_> {
+    fn put(&mut self, bytes: &[u8]) -> Result<(), StateError> {
+        self.out.put(bytes).inspect_err(|_| self.has_failed = true)
+    }
 }
 
 impl Frozen for FrozenReplica {
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
         self.head.write(out)?;
-        self.sessions.write(out)
+
+        let mut out = Watched { out, has_failed: false };
+        let written = catch(|| self.sessions.write(&mut out));
+        let written = written.unwrap_or_else(|panic| Err(format!("serializing the state {panic}").into()));
+
+        if let Some(monitor) = self.monitor.upgrade().filter(|_| !out.has_failed) {
+            monitor.problems.judge_serialization("snapshot", NOT_WRITTEN, written.as_ref().err());
+        }
+        written
     }
 }
 

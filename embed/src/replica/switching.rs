@@ -103,6 +103,9 @@ impl<M: StateMachine> Replica<M> {
 
     /// Tells the node which of its variants it must not propose.
     pub(super) fn publish_variants(&self) {
+        if self.rebuilds_until.is_some() {
+            return;
+        }
         let members =
             self.releases.announcements.iter().map(|member| (Some(NodeId(member.node)), &member.variants));
         let previous =
@@ -145,8 +148,13 @@ impl<M: StateMachine> Replica<M> {
         let hold = self.current_hold().filter(|hold| !hold.keeps_state);
         let (entry, envelope) = hold.map_or((self.last.unwrap_or(LogId::ZERO), envelope), position_of);
 
-        let switch =
-            Switch { entry, envelope, versions: self.version() + 1..=version, applied_at: entry.index };
+        let switch = Switch {
+            entry,
+            envelope,
+            versions: self.version() + 1..=version,
+            applied_at: entry.index,
+            fires_timers: self.count.is_none(),
+        };
         // During a hold, commands are waiting.
         self.adapter.rehearse(self.machine(), switch, hold.is_none())
     }

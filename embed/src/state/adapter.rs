@@ -1,12 +1,18 @@
 //! [`Adapter`]: the one way in which this crate reaches an application's state.
 
+#![allow(
+    unreachable_pub,
+    missing_debug_implementations,
+    reason = "`Replicate` needs these items, but does not export them"
+)]
+
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use quorate_core::{Index, LogId};
 use quorate_runtime_tokio::BoxFuture;
 
-use super::{Context, Replicate};
+use super::{Context, Replicate, sinks::Sinks};
 use crate::{
     error::{Error, Result},
     format::{
@@ -39,6 +45,11 @@ pub trait Adapter<S: Replicate> {
         Names::default()
     }
 
+    /// Names a command in a message.
+    fn variant_of(_command: &S::Command) -> Option<String> {
+        None
+    }
+
     fn has_variant(_command: &S::Command, _variant: &Variant) -> bool {
         false
     }
@@ -65,6 +76,11 @@ pub trait Adapter<S: Replicate> {
     /// Passes the state and its hash to `look`.
     fn inspect(target: &Self::Target, look: impl FnOnce(&S::State, Option<u64>)) -> Result<(), String>;
 
+    /// Undoes what a step has done before it panicked. Returns `false` if the state cannot do that.
+    fn roll_back(_target: &mut Self::Target) -> Result<bool, Failure> {
+        Ok(false)
+    }
+
     // For the replica's own entries. The defaults suit a state machine that has no versions and no clock.
 
     fn switch_version(_machine: &mut S::Machine, _switch: Switch) {}
@@ -81,8 +97,10 @@ pub trait Adapter<S: Replicate> {
 
     fn reset_clock(_machine: &mut S::Machine, _entry: LogId, _envelope: Envelope) {}
 
-    /// Tells the subscribers that they have missed events.
-    fn report_gap(_machine: &S::Machine) {}
+    /// Returns what connects the machine to its node, unless it is a hand-written one.
+    fn sinks(_machine: &S::Machine) -> Option<SinksRef<'_, S>> {
+        None
+    }
 
     /// Tells the machine the formats that it may write, the state's version, and whether states are confirmed in the log.
     fn configure(_machine: &mut S::Machine, _formats: Formats, _version: u32, _confirms: bool) {}
@@ -106,7 +124,12 @@ pub struct Switch {
     pub(crate) versions: RangeInclusive<u32>,
     /// The entry that really applies it, to which its events belong.
     pub(crate) applied_at: Index,
+    /// Only before the gate. A timer that fails would leave a state that was not rehearsed on.
+    pub(crate) fires_timers: bool,
 }
+
+/// Lets this trait, which is public in name, mention a private type.
+pub struct SinksRef<'a, S: Replicate>(pub(crate) &'a Sinks<S>);
 
 /// What the steps of `S` change.
 pub(super) type Target<S> = <<S as Replicate>::PrivateAdapter as Adapter<S>>::Target;
@@ -160,7 +183,6 @@ pub enum Failure {
 }
 
 /// A read that has begun.
-#[expect(missing_debug_implementations, reason = "it is not exported")]
 pub enum Reading<R> {
     Done(R),
     Running(BoxFuture<Result<R>>),

@@ -58,6 +58,22 @@ use crate::format::hash;
 ///
 /// Until the next comparison, a node with a wrong state gives wrong answers.
 ///
+/// # Panics
+///
+/// A command that panics changes nothing on any replica. Its caller gets [`Error::Panicked`](crate::Error::Panicked), and
+/// all other commands go on after a short pause. A timer that panics is dropped. The log and the
+/// [status](crate::Status::problems) name the command's variant and the panic's location.
+///
+/// The fix needs no new version if it only changes what happens instead of the panic. It never applies a command that has
+/// failed. While only some nodes have the fix, their result counts, and the others fetch it.
+///
+/// An abort, a stack overflow or an endless loop cannot be caught. With `panic = "abort"`, neither can a panic.
+///
+/// 1. If a step hangs, the status names it. If it has ended the process twice, the log of the next start does.
+/// 2. Start the nodes with the environment variable that the message gives, such as `QUORATE_SKIP=1234`. The commands of
+///    that log entry then fail without running, unless a member has applied them.
+/// 3. Remove the variable.
+///
 /// # Upgrades
 ///
 /// A node rebuilds its state from the log at every start, and runs beside older nodes during a rolling upgrade. A
@@ -161,7 +177,7 @@ use crate::format::hash;
 /// - A new field of the state needs `#[serde(default)]`, and must be zero, `false`, `None` or empty until `migrate`
 ///   has run. To remove a field, empty it in `migrate`.
 /// - A command needs [`required_version`](App::required_version) if it uses a new field, a wider type, or a new variant
-///   of an enum with `#[serde(tag)]` or `#[serde(untagged)]`.
+///   of an enum with `#[serde(tag)]` or `#[serde(untagged)]`. Otherwise the members cannot keep each other's results.
 ///
 /// The library keeps the other rules. Any other new variant is refused until all members have it, and a pending switch
 /// is done. A release does not start if
@@ -225,7 +241,7 @@ pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// [upgrades](App#upgrades).
     const VERSION: u32 = 1;
 
-    /// Applies one command. Report an invalid command in the reply: a panic stops every replica.
+    /// Applies one command. Report an invalid command in the reply, because a [panic](App#panics) is slow.
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 
     /// Changes the state from version `version - 1` to `version`. Every replica calls it once for each version from
@@ -260,7 +276,7 @@ pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// Returns whether every command takes at most a few tens of microseconds and never blocks.
     ///
     /// If so, small commands are applied on the task that also sends heartbeats, which saves waking a thread.
-    /// The default is `false`.
+    /// One that hangs then also blocks the node's status and its shutdown. The default is `false`.
     fn is_brief(&self) -> bool {
         false
     }

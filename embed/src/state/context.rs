@@ -9,7 +9,7 @@ use std::{
 use quorate_core::{Index, LogId};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{adapter::Adapter as _, replicate::Replicate, timeline::Timeline, timers::TimerId};
+use super::{adapter::Adapter as _, clock::Clock, replicate::Replicate, timeline::Timeline, timers::TimerId};
 use crate::format::{hash::scramble, write_command};
 
 /// The time, random numbers, timers and events of a [`Service`](super::Service). Every replica gets the same values.
@@ -34,6 +34,13 @@ pub struct Context<S: Replicate> {
 
 /// A timer, and its command if it was cancelled.
 type TimerChange = (TimerId, Option<Arc<[u8]>>);
+
+/// What a step that panics must put back, besides its timers.
+#[derive(Clone, Copy)]
+pub(super) struct Mark {
+    random: u64,
+    counters: (Clock, u64),
+}
 
 impl<S: Replicate> Context<S> {
     pub(crate) const fn new(timeline: Timeline, entry: LogId, seed: u64, version: u32) -> Self {
@@ -66,6 +73,23 @@ impl<S: Replicate> Context<S> {
         }
         self.events.clear();
         self.failure = None;
+    }
+
+    /// Begins a step that may panic. Its timers are tracked only if the state `undoes` itself, instead of being rebuilt.
+    pub(super) fn mark(&mut self, undoes: bool) -> Mark {
+        if undoes {
+            self.begin();
+        }
+        Mark { random: self.random, counters: self.timeline.counters() }
+    }
+
+    /// Leaves the context as if the step had been skipped.
+    pub(super) fn reset_to(&mut self, mark: Mark) {
+        self.end(false);
+        self.events.clear();
+        self.failure = None;
+        self.random = mark.random;
+        self.timeline.reset_counters(mark.counters);
     }
 
     /// Returns the time at which the leader accepted the command. Only
@@ -115,8 +139,8 @@ impl<S: Replicate> Context<S> {
     /// cluster is idle.
     ///
     /// If `command` cannot be [encoded](crate::App#encoding), the timer never fires, and the proposer of the current
-    /// command gets [`Error::Reply`](crate::Error::Reply). A timer or a migration has no proposer, so every replica
-    /// then stops until it runs a corrected release.
+    /// command gets [`Error::Reply`](crate::Error::Reply). For a timer, the [status](crate::Status::problems) reports
+    /// it, and a migration fails.
     #[expect(clippy::needless_pass_by_value, reason = "as in `Node::propose`")]
     pub fn schedule(&mut self, delay: Duration, command: S::Command) -> TimerId
     where

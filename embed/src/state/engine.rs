@@ -48,6 +48,15 @@ pub trait Engine: Sized + Send + 'static {
         cx: &mut Context<OnDisk<Self>>,
     ) -> Result<Self::Reply, StateError>;
 
+    /// Undoes what the last call of [`Engine::apply`] did before it panicked, for example by returning to a savepoint.
+    /// Returns whether it could, so that [only that command fails](crate::App#panics). By default the node stops.
+    ///
+    /// # Errors
+    /// If the database fails.
+    fn roll_back(&mut self) -> Result<bool, StateError> {
+        Ok(false)
+    }
+
     /// Like [`App::migrate`](crate::App::migrate).
     ///
     /// # Errors

@@ -9,7 +9,6 @@ use super::{
     Typed,
     adapter::{Switch, Target},
     context::Context,
-    events::Gap,
     run::Run,
     sinks::{ErasedSinks, Sinks},
     timeline::Timeline,
@@ -53,13 +52,20 @@ impl Executor {
         }
         let is_tick = envelope.is_some() && contents.is_empty();
         self.run::<S, _>(state, entry.id, entry.id.index, envelope, |run| {
+            if envelope.is_some() {
+                run.fire_timers();
+            }
+            run.set_running(None);
             if is_tick { Bytes::new() } else { run_commands(run, contents, is_heard) }
         })
     }
 
     pub(crate) fn migrate<S: Typed>(&mut self, state: &mut Target<S>, switch: Switch) {
-        let Switch { entry, envelope, versions, applied_at } = switch;
+        let Switch { entry, envelope, versions, applied_at, fires_timers } = switch;
         self.run::<S, _>(state, entry, applied_at, envelope, |run| {
+            if fires_timers && envelope.is_some() {
+                run.fire_timers();
+            }
             versions.for_each(|version| run.migrate(version));
         });
     }
@@ -78,16 +84,13 @@ impl Executor {
         if let Some(sinks) = self.sinks.get::<S>() {
             sinks.monitor.stopwatch.follow(&self.timeline, false);
         }
-        self.report_gap::<S>();
     }
 
-    pub(crate) fn report_gap<S: Typed>(&self) {
-        if let Some(sinks) = self.sinks.get::<S>() {
-            let _no_subscribers = sinks.events.send(Err(Gap::Snapshot));
-        }
+    pub(crate) fn sinks<S: Typed>(&self) -> Option<&Sinks<S>> {
+        self.sinks.get()
     }
 
-    /// Advances the clock, fires the timers that are due, and calls `steps`.
+    /// Advances the clock, and calls `steps`.
     fn run<S: Typed, T>(
         &mut self,
         state: &mut Target<S>,
@@ -99,16 +102,17 @@ impl Executor {
         let timeline = mem::replace(&mut self.timeline, Timeline::NEW);
         let seed = envelope.map_or(0, |envelope| envelope.seed);
         let cx = Context::new(timeline, entry, seed, self.version);
-        let sinks = self.sinks.get();
-        let mut run = Run { entry, applied_at, steps: 0, state, cx, error: &mut self.error, sinks };
+        let sinks = self.sinks.get::<S>();
+        let monitor = sinks.map(|it| &*it.monitor).filter(|it| it.failures.are_allowed.get());
+        let mut run = Run { entry, applied_at, steps: 0, state, cx, error: &mut self.error, sinks, monitor };
         if let Some(envelope) = envelope {
             run.cx.timeline.advance(entry, envelope);
-            run.fire_timers();
         }
         let result = steps(&mut run);
         self.version = run.cx.version;
         self.timeline = run.cx.timeline;
         if let Some(sinks) = sinks {
+            sinks.monitor.failures.set_running(None);
             sinks.monitor.stopwatch.follow(&self.timeline, run.steps == 0);
         }
         result

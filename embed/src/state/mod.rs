@@ -6,6 +6,7 @@
 //! | `replicate`, `adapter` | What all kinds of state have in common: for callers, and for this crate |
 //! | `memory`, `disk`, `plain` | The state machine and the adapter of each kind |
 //! | `executor`, `run` | Apply one log entry: its timers, and then its commands or migrations |
+//! | `failures` | Keeps track of the steps that fail |
 //! | `rehearsal` | Tries a migration on a copy of the state |
 //! | `context`, `timeline`, `clock`, `timers` | The time, random numbers and timers that a command sees |
 //! | `sinks`, `events`, `monitor`, `stopwatch` | What a state tells its node. None of it is replicated |
@@ -18,6 +19,7 @@ pub(crate) mod disk;
 mod engine;
 pub(crate) mod events;
 mod executor;
+mod failures;
 mod memory;
 mod monitor;
 mod plain;

@@ -1,8 +1,9 @@
 //! What a [`Replica`](crate::Replica) and the tasks of its node tell each other.
 
 use std::{
+    fmt,
     sync::{
-        Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{
             AtomicBool, AtomicU32, AtomicU64,
             Ordering::{Acquire, Release},
@@ -11,15 +12,17 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{Index, NodeId};
+use quorate_core::{Frozen, Index, NodeId};
+use quorate_runtime_tokio::InitialState;
 use tokio::sync::{Notify, futures::Notified};
 
-use super::stopwatch::Stopwatch;
+use super::{failures::Failures, stopwatch::Stopwatch};
 use crate::{
     confirm::Standing,
     env::RecordedHash,
     error::Stopped,
     format::{Formats, hash::StateHash, names::Variant},
+    problem::Problems,
 };
 
 #[derive(Debug, Default)]
@@ -35,6 +38,10 @@ pub(crate) struct Monitor {
     /// Notified after a fault that the apply thread may not have seen.
     pub(crate) must_stop: Notify,
     pub(crate) stopwatch: Stopwatch,
+    pub(crate) failures: Failures,
+    pub(crate) problems: Arc<Problems>,
+    /// The replica before the first entry, for as long as no snapshot can take its place in a rebuild.
+    pub(crate) origin: Origin,
 
     standing: Mutex<Standing>,
     /// Notified after each change of the standing, or of what the members have announced.
@@ -54,6 +61,25 @@ pub(crate) struct Monitor {
     /// So much is unconfirmed that the log, which cannot be compacted, must not grow further.
     pub(crate) is_full: Flag,
     pub(crate) has_unknown_variants: Flag,
+}
+
+#[derive(Default)]
+pub(crate) struct Origin(Mutex<Option<InitialState>>);
+
+impl Origin {
+    pub(crate) fn get(&self) -> Option<InitialState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set(&self, state: Option<Box<dyn Frozen>>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = state.map(|it| Arc::new(Mutex::new(it)));
+    }
+}
+
+impl fmt::Debug for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("..")
+    }
 }
 
 #[derive(Debug, Default)]
@@ -138,6 +164,11 @@ impl Monitor {
             }
             changed.await;
         }
+    }
+
+    /// Waits until no failure of the replica awaits its verdict.
+    pub(crate) async fn until_decided(&self) {
+        self.until(|_| (!self.failures.are_undecided.get()).then_some(())).await;
     }
 
     /// Returns whether the cluster has passed the gate of decision 51.

@@ -1,13 +1,14 @@
 //! Tries what a release would do to a state, before it does (decision 52).
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
 use super::{
     Switch, Timeline, Typed,
     adapter::{Adapter as _, Target},
     executor::Executor,
 };
-use crate::format::{codec, printable, values::has_lost_values};
+use crate::{
+    format::{codec, values::has_lost_values},
+    problem::catch,
+};
 
 /// Migrates `copy`, which `executor` does not belong to. Returns why that fails.
 pub(super) fn migrate<S: Typed>(
@@ -19,10 +20,7 @@ pub(super) fn migrate<S: Typed>(
     let mut executor = executor.clone();
     check_timers::<S>(&executor.timeline, true)?;
 
-    catch_unwind(AssertUnwindSafe(|| executor.migrate::<S>(copy, switch))).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-        format!("`migrate` panics: {}", printable(text.unwrap_or("no message")))
-    })?;
+    catch(|| executor.migrate::<S>(copy, switch)).map_err(|panic| format!("`migrate` {panic}"))?;
     executor.error.map_or(Ok(()), Err)
 }
 

@@ -1,15 +1,23 @@
 //! Applies the steps of one log entry: the timers that are due, and then its commands or migrations.
 
+use std::fmt::Display;
+
 use quorate_core::{Index, LogId};
 use tracing::error;
 
 use super::{
-    Typed,
+    Monitor, Typed,
     adapter::{Adapter as _, Failure, Target},
-    context::Context,
+    context::{Context, Mark},
     sinks::{Cause, Effect, Sinks},
 };
-use crate::{error::ROLL_BACK, format::codec};
+use crate::{
+    confirm::Step,
+    env::replay_note::Place,
+    error::ROLL_BACK,
+    format::{CodecError, codec},
+    problem::{Panic, Problem, ProblemKind, catch},
+};
 
 /// The most timers that fire in one entry, so that commands and reads do not wait for a large backlog. Part of the
 /// format.
@@ -20,41 +28,60 @@ pub(super) struct Run<'a, S: Typed> {
     /// See [`Switch::applied_at`](super::Switch::applied_at).
     pub(super) applied_at: Index,
     /// The number of steps so far.
-    pub(super) steps: usize,
+    pub(super) steps: u32,
     pub(super) state: &'a mut Target<S>,
     pub(super) cx: Context<S>,
     /// Why the replica must stop. No step runs once it is set.
     pub(super) error: &'a mut Option<String>,
     pub(super) sinks: Option<&'a Sinks<S>>,
+    /// The node's monitor, if steps may [fail](super::failures).
+    pub(super) monitor: Option<&'a Monitor>,
 }
 
-impl<S: Typed> Run<'_, S> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Command,
+    Timer,
+}
+
+enum Outcome<R> {
+    /// The step has run. Without a reply, it was refused or the replica must stop.
+    Ran(Option<R>),
+    Failed(Step),
+}
+
+impl<'a, S: Typed> Run<'a, S> {
     /// Fires the timers that are due. Those that they schedule wait for the next entry.
     pub(super) fn fire_timers(&mut self) {
         for id in self.cx.timeline.due(TIMERS_PER_ENTRY) {
             // An earlier timer may have cancelled this one.
             let Some(command) = self.cx.timeline.cancel(id) else { continue };
-            if let Some(command) = self.decode(&command, "scheduled command") {
-                self.before(Cause::Timer(&command));
-                let result = S::PrivateAdapter::apply(self.state, command, &mut self.cx);
-                let reply = self.check(result);
-                self.after_unheard(reply.as_ref());
+            self.set_running(Some(self.steps));
+
+            let Outcome::Ran(reply) = self.step(&command, Kind::Timer) else { continue };
+            if let Some(failure) = self.after(reply.as_ref()) {
+                self.drop_successor(&failure);
             }
+            survive("dropping a reply", || drop(reply));
         }
     }
 
     /// Applies one command, and appends its reply to `out`, if given.
     pub(super) fn command(&mut self, command: &[u8], out: Option<&mut Vec<u8>>) {
-        let Some(command) = self.decode(command, "command") else { return };
-        self.before(Cause::Command(&command));
-        let result = S::PrivateAdapter::apply(self.state, command, &mut self.cx);
-        let reply = self.check(result);
-        match (self.after(reply.as_ref()), reply, out) {
-            (None, Some(reply), Some(out)) => codec::write_reply(&reply, out),
+        let reply = match self.step(command, Kind::Command) {
+            Outcome::Ran(reply) => reply,
+            Outcome::Failed(step) => {
+                return out.map_or((), |out| codec::write_failed_step(step.index, step.position, out));
+            }
+        };
+
+        match (self.after(reply.as_ref()), &reply, out) {
+            (None, Some(reply), Some(out)) => write_reply::<S>(reply, out),
             (Some(failure), Some(_), Some(out)) => codec::write_failure(&failure, out),
             (Some(failure), None, Some(out)) => codec::write_refusal(&failure, out),
             (None, None, _) | (_, _, None) => {}
         }
+        survive("dropping a reply", || drop(reply));
     }
 
     pub(super) fn migrate(&mut self, version: u32) {
@@ -62,10 +89,96 @@ impl<S: Typed> Run<'_, S> {
             return;
         }
         self.cx.version = version;
+        self.steps += 1;
         self.before(Cause::Migration(version));
+
         let result = S::PrivateAdapter::migrate(self.state, version, &mut self.cx);
         self.check(result);
-        self.after_unheard(None);
+        if let Some(failure) = self.after(None) {
+            self.stop_for_unheard(&failure);
+        }
+    }
+
+    /// Tells the node that the entry's commands are running, or its timer at this position.
+    pub(super) fn set_running(&self, timer: Option<u32>) {
+        if let Some(sinks) = self.sinks {
+            sinks.monitor.failures.set_running(Some(Place { index: self.applied_at.0, position: timer }));
+        }
+    }
+
+    // ---- one step ----
+
+    fn step(&mut self, encoded: &[u8], kind: Kind) -> Outcome<S::Reply> {
+        let step = Step { index: self.applied_at.0, position: self.steps };
+        self.steps += 1;
+        if self.error.is_some() {
+            return Outcome::Ran(None);
+        }
+
+        let place = Place { index: step.index, position: (kind == Kind::Timer).then_some(step.position) };
+        let is_skipped = |it: &Monitor| it.failures.is_state_broken.get() || it.failures.skips(step, place);
+        if self.monitor.is_some_and(is_skipped) {
+            return Outcome::Failed(step);
+        }
+
+        let Some(monitor) = self.tolerant() else {
+            return Outcome::Ran(match codec::decode(encoded) {
+                Ok(command) => self.apply(command, kind),
+                Err(error) => self.stop_for_undecodable(kind, &error),
+            });
+        };
+
+        // Apart from `apply`, because there is nothing to undo yet.
+        let why = match catch(|| codec::decode(encoded)) {
+            Ok(Ok(command)) => {
+                let mark = self.cx.mark(S::PrivateAdapter::KIND.is_on_disk());
+                match catch(|| self.apply(command, kind)) {
+                    Ok(reply) => {
+                        self.cx.end(true);
+                        return Outcome::Ran(reply);
+                    }
+                    Err(panic) => self.undo(monitor, encoded, place, mark, panic),
+                }
+            }
+            Ok(Err(error)) => undecodable(kind, self.applied_at, &error),
+            Err(panic) => undecodable(kind, self.applied_at, &format!("its serde code {panic}")),
+        };
+
+        let advice = "It had no effect, unless another member could apply it. Correct the release";
+        monitor.problems.note("step", Problem::new(ProblemKind::FailedStep, &why, advice));
+        monitor.failures.fail(step, why);
+        Outcome::Failed(step)
+    }
+
+    /// Returns the monitor, if a step that goes wrong here fails instead of stopping the node.
+    fn tolerant(&self) -> Option<&'a Monitor> {
+        self.monitor.filter(|monitor| !monitor.failures.stop_at_panic.get())
+    }
+
+    fn apply(&mut self, command: S::Command, kind: Kind) -> Option<S::Reply> {
+        self.before(if kind == Kind::Timer { Cause::Timer(&command) } else { Cause::Command(&command) });
+
+        let result = S::PrivateAdapter::apply(self.state, command, &mut self.cx);
+        self.check(result)
+    }
+
+    /// Undoes a step that has panicked, or leaves that to the state machine. Returns a description.
+    #[cold]
+    fn undo(&mut self, monitor: &Monitor, encoded: &[u8], place: Place, mark: Mark, panic: Panic) -> String {
+        self.cx.reset_to(mark);
+        let rolled_back = S::PrivateAdapter::roll_back(self.state);
+        if self.check(rolled_back) == Some(false) {
+            if S::PrivateAdapter::KIND.is_on_disk() {
+                panic.resume();
+            }
+            monitor.failures.is_state_broken.set(true);
+        }
+
+        // The step has consumed the command.
+        let variant = catch(|| S::PrivateAdapter::variant_of(&codec::decode(encoded).ok()?));
+        let variant = variant.ok().flatten().map(|name| format!(" `{name}`")).unwrap_or_default();
+        let noun = if place.position.is_some() { "timer" } else { "command" };
+        format!("the {noun}{variant} at index {} {panic}", place.index)
     }
 
     fn check<T>(&mut self, result: Result<T, Failure>) -> Option<T> {
@@ -76,35 +189,9 @@ impl<S: Typed> Run<'_, S> {
         recorded.ok()
     }
 
-    fn decode(&mut self, command: &[u8], kind: &str) -> Option<S::Command> {
-        if self.error.is_some() {
-            return None;
-        }
-        let decoded = codec::decode(command).map_err(|error| {
-            *self.error = Some(format!(
-                "cannot decode the {kind} at index {}: {error}; upgrade this node to a release of the application \
-                 that understands the command, then restart it. A renamed variant or field needs `#[serde(rename)]`. \
-                 {ROLL_BACK}",
-                self.entry.index
-            ));
-        });
-        decoded.ok()
-    }
-
-    fn before(&mut self, cause: Cause<'_, S>) {
+    fn before(&self, cause: Cause<'_, S>) {
         if let Some(Sinks { observer: Some(observer), .. }) = self.sinks {
-            observer.before(self.entry, self.steps, cause);
-        }
-        self.steps += 1;
-    }
-
-    /// Like [`Run::after`], for a step that has no proposer to report a failure to.
-    fn after_unheard(&mut self, reply: Option<&S::Reply>) {
-        if let Some(failure) = self.after(reply) {
-            *self.error = Some(format!(
-                "in a timer or migration at index {}, {failure}; correct the application, then restart this node",
-                self.entry.index
-            ));
+            observer.before(self.entry, self.steps as usize - 1, cause);
         }
     }
 
@@ -117,6 +204,7 @@ impl<S: Typed> Run<'_, S> {
         if let Some(failure) = &failure {
             error!(index = %self.entry.index, "{failure}");
         }
+
         if let Some(Sinks { observer: Some(observer), .. }) = self.sinks {
             let (events, timers, failure) = (&self.cx.events, self.cx.timeline.hash(), failure.as_deref());
             let look = |state: &S::State, hash| {
@@ -124,10 +212,60 @@ impl<S: Typed> Run<'_, S> {
             };
             *self.error = S::PrivateAdapter::inspect(self.state, look).err();
         }
-        let sinks = self.sinks.filter(|sinks| !sinks.monitor.is_withdrawn.get());
-        for event in self.cx.events.drain(..) {
-            let _no_subscribers = sinks.map(|sinks| sinks.events.send(Ok((self.applied_at, event))));
+
+        if let Some(sinks) = self.sinks.filter(|_| !self.cx.events.is_empty()) {
+            let step = Step { index: self.applied_at.0, position: self.steps - 1 };
+            survive("publishing an event", || sinks.publish(step, self.cx.events.drain(..)));
         }
+        self.cx.events.clear();
         failure
+    }
+
+    // ---- failures that have no caller ----
+
+    /// Reports what a timer could not write or schedule. Every replica has the same result, so the cluster can go on.
+    fn drop_successor(&mut self, failure: &str) {
+        let Some(monitor) = self.tolerant() else { return self.stop_for_unheard(failure) };
+        let what = format!("in a timer at index {}, {failure}", self.entry.index);
+        let advice = "Correct the release, and repeat the timer's work with a command";
+        monitor.problems.note("timer", Problem::new(ProblemKind::DroppedTimer, what, advice));
+    }
+
+    fn stop_for_unheard(&mut self, failure: &str) {
+        *self.error = Some(format!(
+            "in a timer or migration at index {}, {failure}; correct the application, then restart this node",
+            self.entry.index
+        ));
+    }
+
+    fn stop_for_undecodable(&mut self, kind: Kind, error: &CodecError) -> Option<S::Reply> {
+        *self.error = Some(format!("{}. {ROLL_BACK}", undecodable(kind, self.entry.index, error)));
+        None
+    }
+}
+
+fn undecodable(kind: Kind, index: Index, error: &dyn Display) -> String {
+    let noun = if kind == Kind::Timer { "scheduled command" } else { "command" };
+    format!(
+        "cannot decode the {noun} at index {index}: {error}; upgrade this node to a release of the application that \
+         understands the command, then restart it. A renamed variant or field needs `#[serde(rename)]`"
+    )
+}
+
+/// Runs code of the application that cannot affect the state.
+fn survive(what: &str, code: impl FnOnce()) {
+    if let Err(panic) = catch(code) {
+        error!("{what} {panic}");
+    }
+}
+
+/// The command has been applied, so a panic in the reply's serde code costs only the reply.
+fn write_reply<S: Typed>(reply: &S::Reply, out: &mut Vec<u8>) {
+    let start = out.len();
+    if let Err(panic) = catch(|| codec::write_reply(reply, out)) {
+        out.truncate(start);
+        error!("encoding a reply {panic}");
+        // Replicas cache the reply, so it must not depend on the build.
+        codec::write_failure("its serde code has panicked", out);
     }
 }

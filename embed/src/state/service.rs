@@ -70,8 +70,8 @@ pub trait Service: Clone + Serialize + DeserializeOwned + Send + 'static {
     #[doc(hidden)]
     const USES_CONTEXT: bool = true;
 
-    /// Applies one command, which a client has proposed or a timer has held. Report an invalid command in the reply: a
-    /// panic stops every replica.
+    /// Applies one command, which a client has proposed or a timer has held. Report an invalid command in the reply,
+    /// because a [panic](crate::App#panics) is slow.
     fn apply(&mut self, command: Self::Command, cx: &mut Context<Self>) -> Self::Reply;
 
     /// Like [`App::migrate`], with a context.

@@ -1,20 +1,90 @@
 //! What connects a [`Machine`](crate::Machine) to the node that runs it. None of it is replicated.
 
-use std::{any::Any, fmt, panic::AssertUnwindSafe, sync::Arc};
+use std::{
+    any::Any,
+    collections::VecDeque,
+    fmt,
+    panic::AssertUnwindSafe,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 
-use quorate_core::LogId;
+use quorate_core::{Index, LogId};
 
-use super::{events::Publisher, monitor::Monitor, replicate::Replicate};
+use super::{
+    events::{Gap, Publisher},
+    monitor::Monitor,
+    replicate::Replicate,
+};
+use crate::confirm::Step;
 
 pub(crate) struct Sinks<S: Replicate> {
     pub(crate) events: Publisher<S::Event>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) observer: Option<Arc<dyn Observer<S>>>,
+    outbox: Mutex<Outbox<S::Event>>,
+}
+
+struct Outbox<E> {
+    /// The last step with events. Those of a replay have been published before.
+    last: Step,
+    /// The events that follow an undecided failure.
+    held: VecDeque<(Step, E)>,
+}
+
+impl<S: Replicate> Sinks<S> {
+    pub(crate) fn new(
+        events: Publisher<S::Event>,
+        monitor: Arc<Monitor>,
+        observer: Option<Arc<dyn Observer<S>>>,
+    ) -> Self {
+        Self {
+            events,
+            monitor,
+            observer,
+            outbox: Mutex::new(Outbox { last: Step::default(), held: VecDeque::new() }),
+        }
+    }
+
+    /// Sends the events of `step` to the subscribers, once the step is known to stand.
+    pub(super) fn publish(&self, step: Step, events: impl Iterator<Item = S::Event>) {
+        let mut outbox = self.outbox();
+        if step <= outbox.last || self.monitor.is_withdrawn.get() {
+            return;
+        }
+        outbox.last = step;
+
+        if self.monitor.failures.are_undecided.get() {
+            outbox.held.extend(events.map(|event| (step, event)));
+        } else {
+            events.for_each(|event| self.send(step, event));
+        }
+    }
+
+    /// Sends the held events that precede the first step that is still `undecided`.
+    pub(crate) fn release(&self, undecided: Option<Step>) {
+        let mut outbox = self.outbox();
+        let decided = outbox.held.partition_point(|(step, _)| undecided.is_none_or(|first| *step < first));
+        outbox.held.drain(..decided).for_each(|(step, event)| self.send(step, event));
+    }
+
+    pub(crate) fn report_gap(&self) {
+        self.outbox().held.clear();
+        let _no_subscribers = self.events.send(Err(Gap::Snapshot));
+    }
+
+    fn send(&self, step: Step, event: S::Event) {
+        let _no_subscribers = self.events.send(Ok((Index(step.index), event)));
+    }
+
+    fn outbox(&self) -> MutexGuard<'_, Outbox<S::Event>> {
+        self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl<S: Replicate> Clone for Sinks<S> {
+    /// Returns the sinks for another state machine.
     fn clone(&self) -> Self {
-        Self { events: self.events.clone(), monitor: self.monitor.clone(), observer: self.observer.clone() }
+        Self::new(self.events.clone(), self.monitor.clone(), self.observer.clone())
     }
 }
 

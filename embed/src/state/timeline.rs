@@ -69,6 +69,16 @@ impl Timeline {
         id
     }
 
+    /// Returns what [`Timeline::reserve`] changes.
+    pub(super) const fn counters(&self) -> (Clock, u64) {
+        (self.clock, self.scheduled)
+    }
+
+    pub(super) const fn reset_counters(&mut self, (clock, scheduled): (Clock, u64)) {
+        self.clock = clock;
+        self.scheduled = scheduled;
+    }
+
     pub(super) fn set(&mut self, id: TimerId, command: &[u8]) {
         self.timers.insert(id, command.into());
     }

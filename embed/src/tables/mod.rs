@@ -144,7 +144,7 @@ pub trait TableApp: 'static {
     /// See [`App::VERSION`](crate::App::VERSION).
     const VERSION: u32 = 1;
 
-    /// Applies one command. It must be [deterministic](crate::App#determinism), and a panic stops every replica.
+    /// Applies one command. It must be [deterministic](crate::App#determinism). A [panic](crate::App#panics) undoes it.
     ///
     /// # Errors
     /// Any error undoes the command's writes, and is returned to the proposer.

@@ -116,6 +116,11 @@ impl<S: TableService> Engine for Rows<S> {
         self.run(cx, |tx, cx| S::apply(tx, command, cx))
     }
 
+    /// [`Tx::run`] has done that.
+    fn roll_back(&mut self) -> Result<bool, StateError> {
+        Ok(true)
+    }
+
     fn migrate(&mut self, version: u32, cx: &mut Context<Tables<S>>) -> Result<(), StateError> {
         let migrate = |tx: &mut Tx, cx: &mut _| {
             S::migrate(tx, version, cx);

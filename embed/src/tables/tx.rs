@@ -4,7 +4,7 @@ use std::{
     borrow::Borrow,
     fmt,
     ops::Deref,
-    panic::{AssertUnwindSafe, catch_unwind},
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     sync::Arc,
 };
 
@@ -89,15 +89,17 @@ impl Tx {
         command: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<Result<T, E>, StateError> {
         let caught = catch_unwind(AssertUnwindSafe(|| command(self)));
-        let result = self.outcome(caught);
-        if !matches!(result, Ok(Ok(_))) {
+        // A storage error unwinds too. This lets only the command's own panic through.
+        let result = catch_unwind(AssertUnwindSafe(|| self.outcome(caught)));
+
+        if !matches!(result, Ok(Ok(Ok(_)))) {
             while let Some((key, row)) = self.undo.pop() {
                 let written = self.row(&key);
                 self.replace(&key, written.as_deref(), row);
             }
         }
         self.undo.clear();
-        result
+        result.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
     /// Returns all changes that the file lacks.

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use quorate::{
-    Error,
+    Error, ProblemKind,
     service::{Context, Service},
     testing::Cluster,
 };
@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     diary::{Command, Diary, later, note, notes, numbers},
-    support::{Counter, open, until},
+    support::{Counter, has_problem, open, until},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -133,7 +133,7 @@ async fn a_backlog_of_timers_fires_in_order_and_in_bounded_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unencodable_timer_fails_its_proposer_or_stops_the_nodes() {
+async fn unencodable_timer_fails_its_proposer_or_is_reported() {
     let cluster = Cluster::start(Diary::default).await.unwrap();
     let error = cluster.node(0).propose(Command::ScheduleUnencodable(0)).await.unwrap_err();
     assert!(
@@ -144,8 +144,9 @@ async fn unencodable_timer_fails_its_proposer_or_stops_the_nodes() {
     assert_eq!(numbers(cluster.node(2)).await, [1]);
 
     cluster.node(0).propose(Command::ScheduleUnencodable(1)).await.unwrap();
-    let stopped = timeout(60 * SECOND, cluster.node(cluster.leader().await).stopped()).await.unwrap();
-    assert!(stopped.to_string().contains("in a timer or migration at index"), "{stopped}");
+    sleep(3 * SECOND).await;
+    assert!(has_problem(cluster.node(1), ProblemKind::DroppedTimer).await);
+    note(cluster.node(1), 2).await;
 }
 
 /// The second release of [`Counter`], which starts a timer when it is migrated.

@@ -10,7 +10,7 @@ use tokio::{
     time::{Instant, advance, pause, timeout},
 };
 
-use crate::support::{Cell, Counter, Site, leader, open, stop_all, within};
+use crate::support::{Cell, Counter, Site, leader, stop_all, within};
 
 /// Returns the only running node of a cluster, which knows no leader, and the position of another.
 async fn without_quorum<A: App + Default>(
@@ -123,7 +123,7 @@ async fn log_limit_grows_to_fit_the_largest_command() {
 async fn a_stopped_node_is_not_the_leader() {
     for crash in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let node = open(&dir, Discard).await.unwrap();
+        let node = within(quorate::builder(dir.path()).stop_on_panic(true).start(Discard)).await.unwrap();
         assert_eq!(node.leader(), Some(node.id()));
         if crash {
             assert!(matches!(node.propose("panic".into()).await, Err(Error::Unknown(_))));

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use quorate::{App, Builder, Node, Secret, service::Service};
+use quorate::{App, Builder, Node, ProblemKind, Replicate, Secret, service::Service};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tempfile::TempDir;
 use tokio::{task::JoinSet, time::sleep};
@@ -119,6 +119,10 @@ pub(crate) async fn until(mut condition: impl AsyncFnMut() -> bool) {
         }
     })
     .await;
+}
+
+pub(crate) async fn has_problem<S: Replicate>(node: &Node<S>, kind: ProblemKind) -> bool {
+    node.status().await.problems.iter().any(|problem| problem.kind == kind)
 }
 
 /// Waits until the members are exactly these voters.

@@ -14,7 +14,7 @@ fn count(voters: &[u64]) -> Count {
 }
 
 fn report(count: &mut Count, node: u64, comparison: u64, hash: Option<StateHash>) -> bool {
-    count.report(Report { node, comparison, hash, basis: count.confirmed.index })
+    count.report(Report { node, comparison, hash, basis: count.confirmed.index, is_aside: false })
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn a_report_counts_only_if_its_sender_has_passed_the_latest_confirmation() {
     report(&mut count, 2, 10, GOOD);
     assert!(report(&mut count, 3, 10, GOOD));
 
-    assert!(!count.report(Report { node: 3, comparison: 20, hash: BAD, basis: 0 }));
+    assert!(!count.report(Report { node: 3, comparison: 20, hash: BAD, basis: 0, is_aside: false }));
     assert!(!report(&mut count, 2, 20, BAD), "the report of node 1 was discarded");
 }
 

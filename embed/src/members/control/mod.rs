@@ -26,6 +26,7 @@ use quorate_runtime_tokio::{BoxFuture, Node};
 use tokio::{sync::watch, task::JoinSet};
 
 use super::{Record, Registry};
+use crate::problem::{Problems, Supervisor};
 
 pub use client::outcome;
 pub(crate) use client::{Client, UpdateError};
@@ -123,7 +124,7 @@ pub enum Expelled {
     IdReused,
 }
 
-/// The background tasks of one node. Dropping this stops them.
+/// The background tasks of one node. One that panics starts again. Dropping this stops them.
 #[derive(Debug)]
 pub struct Controllers {
     _tasks: JoinSet<()>,
@@ -131,6 +132,7 @@ pub struct Controllers {
     pub(crate) views: view::Views,
     /// Addresses at which members have answered, which the list may not know yet.
     pub(crate) hints: watch::Sender<BTreeMap<u64, String>>,
+    pub(crate) problems: Arc<Problems>,
 }
 
 impl Controllers {
@@ -161,10 +163,22 @@ impl Controllers {
         let [views, for_publish, for_reconcile, for_peers] =
             channels.each_ref().map(watch::Sender::subscribe);
         let hints = watch::Sender::default();
+        let problems = Arc::default();
+        let supervisor = |name| Supervisor::new(&problems, name);
         let mut tasks = JoinSet::new();
-        tasks.spawn(view::observe(client.clone(), channels.into()));
+
+        tasks.spawn({
+            let client = client.clone();
+            let mut supervisor = supervisor("samples the member list");
+            async move {
+                while supervisor.run(view::observe(client.clone(), channels.to_vec())).await.is_none() {}
+            }
+        });
+
         if let Some(own) = own {
-            let (client, expel) = (client.clone(), expel.clone());
+            let client = client.clone();
+            let expel = expel.clone();
+            let mut supervisor = supervisor("publishes its record");
             tasks.spawn(async move {
                 if let Some(store) = new_store
                     && let Err(why) = register::run(&client, &own, store).await
@@ -175,16 +189,37 @@ impl Controllers {
                 if let Some(ready) = publish_after {
                     ready.await;
                 }
-                publish::run(client, own, for_publish, expel).await;
+
+                let publish =
+                    || publish::run(client.clone(), own.clone(), for_publish.clone(), expel.clone());
+                while supervisor.run(publish()).await.is_none() {}
             });
         }
-        let policy = policy::Policy { max_learners, alone: matches!(peers, Peers::None) };
-        tasks.spawn(reconcile::run(client.clone(), policy, configured.clone(), for_reconcile));
+
+        tasks.spawn({
+            let client = client.clone();
+            let known = configured.clone();
+            let policy = policy::Policy { max_learners, alone: matches!(peers, Peers::None) };
+            let reconcile =
+                move || reconcile::run(client.clone(), policy, known.clone(), for_reconcile.clone());
+            let mut supervisor = supervisor("changes the members");
+            async move { while supervisor.run(reconcile()).await.is_none() {} }
+        });
+
         if let Peers::Managed(transport) = peers {
-            let sync = peers::PeerSync::new(client.clone(), transport, configured, &cached, save, may_dial);
-            tasks.spawn(sync.run(for_peers, hints.subscribe(), expel, is_admitted));
+            let mut sync =
+                peers::PeerSync::new(client.clone(), transport, configured, &cached, save, may_dial);
+            let hints = hints.subscribe();
+            let mut supervisor = supervisor("follows its peers");
+            tasks.spawn(async move {
+                while supervisor
+                    .run(sync.run(for_peers.clone(), hints.clone(), &expel, is_admitted))
+                    .await
+                    .is_none()
+                {}
+            });
         }
-        Self { _tasks: tasks, expelled, views, hints }
+        Self { _tasks: tasks, expelled, views, hints, problems }
     }
 
     /// Waits until this node is found not to be a member.

@@ -128,10 +128,10 @@ impl PeerSync {
     }
 
     pub(super) async fn run(
-        mut self,
+        &mut self,
         mut views: Views,
         mut hints: watch::Receiver<BTreeMap<u64, String>>,
-        expel: watch::Sender<Option<Expelled>>,
+        expel: &watch::Sender<Option<Expelled>>,
         is_admitted: bool,
     ) {
         let mut checks = interval(CHECK_INTERVAL);

@@ -19,6 +19,7 @@ use super::directory::{self, Files};
 use crate::{
     env::backup_file::{Source, blocking, freeze},
     error::{Error, Result},
+    problem::{Problem, ProblemKind},
 };
 
 /// The longest delay before a failed backup is retried.
@@ -59,14 +60,14 @@ impl Progress {
         self.deadline.is_some_and(|deadline| SystemTime::now() > deadline)
     }
 
-    pub(crate) fn problem(&self) -> Option<String> {
-        match &self.error {
-            Some(why) => Some(format!("the last backup failed: {why}")),
-            None if self.is_overdue() => Some(
-                "a backup is overdue: check that there is a leader, and that the directory responds".into(),
-            ),
-            None => None,
-        }
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        let what = match &self.error {
+            Some(why) => format!("the last backup failed: {why}"),
+            None if self.is_overdue() => "a backup is overdue".to_owned(),
+            None => return None,
+        };
+        let advice = "Check that there is a leader, and that the directory responds and has room";
+        Some(Problem::new(ProblemKind::Backup, what, advice))
     }
 }
 

@@ -15,11 +15,11 @@ use crate::{
     format::{
         self, Formats,
         envelope::Envelope,
-        names::{Names, Variant},
+        names::{self, Names, Variant},
     },
     state::{
         Context, Engine, OnDisk, Replicate, Typed,
-        adapter::{Adapter, Failure, Kind, Reading, Switch},
+        adapter::{Adapter, Failure, Kind, Reading, SinksRef, Switch},
         rehearsal,
         replicate::Sealed,
     },
@@ -65,6 +65,10 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         Names::of::<E::Command, ()>()
     }
 
+    fn variant_of(command: &E::Command) -> Option<String> {
+        names::leading_variants(command)
+    }
+
     fn has_variant(command: &E::Command, variant: &Variant) -> bool {
         variant.is_in(command)
     }
@@ -105,6 +109,10 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         opened.engine.migrate(version, cx).map_err(|error| step_failure(&opened.dir, &error))
     }
 
+    fn roll_back(opened: &mut Opened<E>) -> Result<bool, Failure> {
+        opened.engine.roll_back().map_err(|error| step_failure(&opened.dir, &error))
+    }
+
     fn inspect(opened: &Opened<E>, look: impl FnOnce(&E::View, Option<u64>)) -> Result<(), String> {
         let Opened { engine, dir, .. } = opened;
         let looked = E::run_read(engine.view(), |view| look(view, Some(engine.state_hash())));
@@ -136,8 +144,8 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         machine.executor.reset_clock::<OnDisk<E>>(entry, envelope);
     }
 
-    fn report_gap(machine: &DiskMachine<E>) {
-        machine.executor.report_gap::<OnDisk<E>>();
+    fn sinks(machine: &DiskMachine<E>) -> Option<SinksRef<'_, OnDisk<E>>> {
+        machine.executor.sinks().map(SinksRef)
     }
 
     fn configure(machine: &mut DiskMachine<E>, _: Formats, version: u32, _: bool) {

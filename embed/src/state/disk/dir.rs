@@ -69,7 +69,8 @@ pub(super) struct EngineDir {
 }
 
 /// An open engine.
-#[expect(missing_debug_implementations, reason = "it is not exported")]
+#[allow(missing_debug_implementations, reason = "it is not exported")]
+#[allow(unreachable_pub, reason = "`Replicate` needs it, which Rust overlooks before 1.95")]
 pub struct Opened<E> {
     pub(super) engine: E,
     pub(super) dir: Arc<EngineDir>,

@@ -3,17 +3,17 @@
 use bytes::Bytes;
 use quorate_core::LogId;
 
-use super::{Machine, snapshot};
+use super::{Machine, fallback::Fallback, snapshot};
 use crate::{
     error::{Error, Result},
     format::{
         self, CodecError, Formats,
         envelope::Envelope,
-        names::{Names, Variant},
+        names::{self, Names, Variant},
     },
     state::{
         Context, Replicate, Service, Typed,
-        adapter::{Adapter, Failure, Kind, Reading, Switch},
+        adapter::{Adapter, Failure, Kind, Reading, SinksRef, Switch},
         rehearsal,
         replicate::Sealed,
     },
@@ -55,6 +55,10 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
         Names::of::<A::Command, A>()
     }
 
+    fn variant_of(command: &A::Command) -> Option<String> {
+        names::leading_variants(command)
+    }
+
     fn has_variant(command: &A::Command, variant: &Variant) -> bool {
         variant.is_in(command)
     }
@@ -80,6 +84,7 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
     }
 
     fn switch_version(machine: &mut Machine<A>, switch: Switch) {
+        machine.fallback = Fallback::NONE;
         machine.executor.migrate::<A>(&mut machine.app, switch);
     }
 
@@ -109,11 +114,12 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
     }
 
     fn reset_clock(machine: &mut Machine<A>, entry: LogId, envelope: Envelope) {
+        machine.fallback = Fallback::NONE;
         machine.executor.reset_clock::<A>(entry, envelope);
     }
 
-    fn report_gap(machine: &Machine<A>) {
-        machine.executor.report_gap::<A>();
+    fn sinks(machine: &Machine<A>) -> Option<SinksRef<'_, A>> {
+        machine.executor.sinks().map(SinksRef)
     }
 
     fn configure(machine: &mut Machine<A>, formats: Formats, version: u32, confirms: bool) {

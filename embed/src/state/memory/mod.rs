@@ -1,13 +1,16 @@
 //! The [`StateMachine`] that runs a [`Service`].
 
 mod adapter;
+mod fallback;
 mod snapshot;
 
 use bytes::Bytes;
 use quorate_core::{Entry, Frozen, Source, StateError, StateMachine};
+use tokio::time::Instant;
 
-use super::{executor::Executor, service::Service, sinks::Sinks};
-use crate::format::envelope::Envelope;
+use super::{executor::Executor, failures::Failures, service::Service, sinks::Sinks};
+use crate::{format::envelope::Envelope, problem::catch};
+use fallback::Fallback;
 use snapshot::{FrozenApp, SnapshotOptions};
 
 /// Decoding a larger command takes too long to do inline.
@@ -28,12 +31,18 @@ pub struct Machine<A> {
     app: A,
     pub(crate) executor: Executor,
     pub(crate) snapshots: SnapshotOptions,
+    fallback: Fallback<A>,
 }
 
 impl<A> Machine<A> {
     /// Creates a state machine with `app` as its initial state.
     pub const fn new(app: A) -> Self {
-        Self { app, executor: Executor::NEW, snapshots: SnapshotOptions::STANDALONE }
+        Self {
+            app,
+            executor: Executor::NEW,
+            snapshots: SnapshotOptions::STANDALONE,
+            fallback: Fallback::NONE,
+        }
     }
 
     /// Returns the current state.
@@ -47,6 +56,45 @@ impl<S: Service> Machine<S> {
         self.executor.connect(sinks);
         self
     }
+
+    fn execute(&mut self, entry: &Entry, is_heard: bool) -> Bytes {
+        // Otherwise each further panic in this entry would need a rebuild of its own.
+        let failures = self.executor.sinks::<S>().map(|sinks| &sinks.monitor.failures);
+        if !self.fallback.is_active() && failures.is_some_and(|it| it.has_failed_at(entry.id.index.0)) {
+            self.fallback = Fallback::after_failure(&self.app, &self.executor);
+        }
+
+        let began = self.fallback.is_active().then(Instant::now);
+        let reply = self.executor.execute::<S>(&mut self.app, entry, is_heard);
+
+        let monitor = self.executor.sinks::<S>().map(|sinks| &sinks.monitor);
+        if let Some(monitor) = monitor.filter(|monitor| monitor.failures.has_new()).cloned() {
+            return self.recover(&monitor.failures, entry, reply);
+        }
+        if let Some(began) = began {
+            self.fallback.record(entry, began, &self.app, &self.executor);
+        }
+        reply
+    }
+
+    /// Applies `entry` again without the steps that have panicked. Without a fallback, the state stays broken.
+    #[cold]
+    fn recover(&mut self, failures: &Failures, entry: &Entry, mut reply: Bytes) -> Bytes {
+        while failures.is_state_broken.get() {
+            if !self.fallback.restore(&mut self.app, &mut self.executor) {
+                return reply;
+            }
+            failures.is_state_broken.set(false);
+            reply = self.executor.execute::<S>(&mut self.app, entry, true);
+        }
+
+        // A corrected release that merely skips a step needs none.
+        if self.fallback.is_active() || failures.has_new_on_this_build() {
+            self.fallback = Fallback::NONE;
+            self.fallback = Fallback::after_failure(&self.app, &self.executor);
+        }
+        reply
+    }
 }
 
 impl<S: Service> StateMachine for Machine<S> {
@@ -54,11 +102,11 @@ impl<S: Service> StateMachine for Machine<S> {
     type Reply = Bytes;
 
     fn apply(&mut self, entry: &Entry) -> Bytes {
-        self.executor.execute::<S>(&mut self.app, entry, true)
+        self.execute(entry, true)
     }
 
     fn apply_unheard(&mut self, entry: &Entry) {
-        self.executor.execute::<S>(&mut self.app, entry, false);
+        self.execute(entry, false);
     }
 
     fn apply_error(&self) -> Option<StateError> {
@@ -69,7 +117,10 @@ impl<S: Service> StateMachine for Machine<S> {
         let (envelope, contents) = Envelope::open(&command.payload);
         let fires_timers =
             || envelope.is_some_and(|envelope| self.executor.timeline.would_fire(command.id, envelope));
-        contents.len() <= BRIEF_BYTES && self.app.is_brief() && !fires_timers()
+
+        // A fallback is cloned now and then.
+        let is_small = contents.len() <= BRIEF_BYTES && !self.fallback.is_active();
+        is_small && catch(|| self.app.is_brief()).unwrap_or(false) && !fires_timers()
     }
 
     fn flush(&mut self) -> Result<(), StateError> {
@@ -95,6 +146,7 @@ impl<S: Service> StateMachine for Machine<S> {
     }
 
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
+        self.fallback = Fallback::NONE;
         let (app, timeline) = snapshot::restore(state, self.snapshots)?;
         self.app = app;
         self.executor.restore::<S>(timeline);

@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate::{
-    Builder, CodecError, Node, Typed,
+    Builder, CodecError, Node, Replicate, Typed,
     service::Service,
     simulation::{self, Observer},
     tables::{TableService, Tables},
@@ -37,7 +37,7 @@ impl<S: Service + Debug, F: Fn() -> S + Send + Sync> Kind<S> for InMemory<F> {
     }
 
     fn start(&self, builder: Builder, watcher: Watcher<S>) -> BoxFuture<quorate::Result<Node<S>>> {
-        Box::pin(builder.hooks(|hooks| hooks.observe(watcher)).start(self.0()))
+        Box::pin(watched(builder, watcher).start(self.0()))
     }
 
     fn replica(&self, version: u32, watcher: Watcher<S>) -> Box<dyn Replica> {
@@ -65,7 +65,7 @@ impl<S: TableService> Kind<Tables<S>> for InTables {
         builder: Builder,
         watcher: Watcher<Tables<S>>,
     ) -> BoxFuture<quorate::Result<Node<Tables<S>>>> {
-        Box::pin(builder.hooks(|hooks| hooks.observe(watcher)).start_tables())
+        Box::pin(watched(builder, watcher).start_tables())
     }
 
     fn replica(&self, version: u32, watcher: Watcher<Tables<S>>) -> Box<dyn Replica> {
@@ -93,4 +93,9 @@ impl Debug for Printed {
             self.0.lines().try_for_each(|line| f.write_str(line.trim()))
         }
     }
+}
+
+/// A real node would get over a panic, but a test must report it.
+fn watched<S: Replicate>(builder: Builder, watcher: Watcher<S>) -> Builder {
+    builder.hooks(|hooks| hooks.observe(watcher)).stop_on_panic(true)
 }

@@ -1,0 +1,115 @@
+//! Notices that the state machine is stuck in the application's code, and gets leadership away from it.
+
+use std::pin::pin;
+
+use quorate_core::NodeId;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{error, info};
+
+use super::shared::NodeShared;
+use crate::problem::{Problem, ProblemKind};
+
+/// The state machine has stalled once it has finished nothing for this many ticks.
+const STALL_TICKS: u32 = 3;
+
+impl NodeShared {
+    /// Reports each stall, and hands over leadership during it. Never returns.
+    pub(super) async fn watch_stalls(&self) {
+        loop {
+            sleep(self.policy.tick).await;
+            let mut probe = pin!(self.probe());
+            if !self.stalls_before(&mut probe).await {
+                continue;
+            }
+
+            let began = Instant::now() - self.policy.tick * STALL_TICKS;
+            error!(node = %self.raft.id(), "{}", self.stall_problem(began));
+            self.is_stalled.set(true);
+            let cope = async {
+                loop {
+                    self.monitor.problems.set("stall", self.stall_problem(began));
+                    self.hand_over_to_one_that_applies().await;
+                    sleep(self.policy.tick).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = probe => {}
+                () = cope => {}
+            }
+
+            self.is_stalled.set(false);
+            self.monitor.problems.clear("stall", ProblemKind::Stalled);
+            info!(node = %self.raft.id(), "the state machine has resumed after {:.1?}", began.elapsed());
+        }
+    }
+
+    /// Runs `work`, which needs the state machine, unless that stalls.
+    pub(super) async fn unless_stalled(&self, work: impl Future<Output = ()>) {
+        let until_stalled = async {
+            while !self.is_stalled.get() && !self.stalls_before(&mut pin!(self.probe())).await {
+                sleep(self.policy.tick).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = until_stalled => {}
+            () = work => {}
+        }
+    }
+
+    /// Returns once the state machine has done everything that was waiting for it.
+    async fn probe(&self) {
+        while self.read_regardless(|_| ()).await.is_none() {
+            sleep(self.policy.tick).await;
+        }
+    }
+
+    /// Returns whether the state machine stalls before `probe` returns. A backlog is no stall.
+    async fn stalls_before(&self, probe: &mut (impl Future<Output = ()> + Unpin)) -> bool {
+        let position = || (self.raft.progress().borrow().applied, self.monitor.failures.running());
+        loop {
+            let before = position();
+            if timeout(self.policy.tick * STALL_TICKS, &mut *probe).await.is_ok() {
+                return false;
+            }
+            if position() == before {
+                return true;
+            }
+        }
+    }
+
+    fn stall_problem(&self, began: Instant) -> Problem {
+        let seconds = began.elapsed().as_secs();
+        match self.monitor.failures.running() {
+            Some(place) => Problem::new(
+                ProblemKind::Stalled,
+                format!("the step at index {place} has been running for {seconds} s"),
+                format!(
+                    "If it hangs on this node alone, restart it. If it hangs on all, start them with `QUORATE_SKIP={place}`"
+                ),
+            ),
+            None => Problem::new(
+                ProblemKind::Stalled,
+                format!("the state machine has been busy with a read, a hash or a snapshot for {seconds} s"),
+                "A read must copy what it needs and return. If one is blocked, restart this node",
+            ),
+        }
+    }
+
+    /// Replies come from the leader. If every member is stuck at the same entry, another would be no better.
+    async fn hand_over_to_one_that_applies(&self) {
+        if self.term_as_leader().is_none() {
+            return;
+        }
+        let Ok(status) = self.raft.status().await else { return };
+        let own = self.raft.progress().borrow().applied;
+
+        let positions = timeout(self.policy.tick, self.survey.applied()).await.unwrap_or_default();
+        let is_candidate = |node: &NodeId| status.raft.membership.voters().contains(node);
+        let ahead = positions.into_iter().filter(|(node, applied)| *applied > own && is_candidate(node));
+        if let Some((successor, _)) = ahead.max_by_key(|(_, applied)| *applied) {
+            let _repeated = self.raft.transfer_leadership(Some(successor)).await;
+        }
+    }
+}

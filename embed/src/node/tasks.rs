@@ -1,0 +1,79 @@
+//! The list of a node's background tasks. Each starts again if it panics, and ends when the node stops.
+
+use super::shared::NodeShared;
+use crate::{env::BoxedFuture, problem::Supervisor};
+
+/// One of a node's own tasks, with the name that a status gives it.
+pub(super) type Task = (&'static str, fn(&NodeShared) -> BoxedFuture<'_, ()>);
+
+/// These run from the moment that Raft does. A start depends on them: a learner is promoted only after its reports.
+pub(super) const EARLY_TASKS: &[Task] = &[
+    ("stops it after a fault", |node| {
+        Box::pin(async {
+            node.monitor.must_stop.notified().await;
+            node.raft.shutdown().await;
+        })
+    }),
+    ("watches the state machine", |node| Box::pin(node.watch_stalls())),
+    ("undoes failed steps", |node| Box::pin(node.rebuild_forever())),
+    ("repairs the state", |node| Box::pin(node.repair_forever())),
+    ("catches up", |node| Box::pin(node.catch_up())),
+    ("reports hashes", |node| once_caught_up(node, node.report_forever())),
+    ("tends holds", |node| once_caught_up(node, node.tend_holds())),
+    ("watches disputes", |node| once_caught_up(node, node.watch_disputes())),
+    ("votes on failed steps", |node| once_caught_up(node, node.vote_forever())),
+    ("gives verdicts", |node| once_caught_up(node, node.lead_verdicts())),
+    ("watches failed steps", |node| once_caught_up(node, node.watch_failures())),
+];
+
+/// These run from the end of the start.
+pub(super) const TASKS: &[Task] = &[
+    ("stops it if it is outvoted", |node| run_if(node.policy.stops, node.stop_if_outvoted())),
+    ("compares states", |node| {
+        run_if(node.policy.compares, async {
+            node.compare_outside_the_log().await;
+            node.compare_in_the_log().await;
+        })
+    }),
+    ("switches versions", |node| Box::pin(node.follow_versions())),
+    ("fires timers", |node| Box::pin(node.drive_timers())),
+    ("confirms the time", |node| {
+        let envelopes = node.submitter.envelopes();
+        run_if(envelopes.uses_context, envelopes.keep_surveying(node.policy.tick))
+    }),
+    ("forgets failed steps", |node| Box::pin(node.forget_the_past())),
+];
+
+impl NodeShared {
+    /// Runs `task` until it returns or the node stops.
+    pub(super) async fn supervise<'a>(
+        &self,
+        name: &'static str,
+        task: &(dyn Fn() -> BoxedFuture<'a, ()> + Sync),
+    ) {
+        let mut supervisor = Supervisor::new(&self.monitor.problems, name);
+        tokio::select! {
+            biased;
+            _ = self.raft.stopped() => {}
+            () = async { while supervisor.run(task()).await.is_none() {} } => {}
+        }
+    }
+}
+
+fn once_caught_up<'a>(
+    node: &'a NodeShared,
+    task: impl Future<Output = ()> + Send + 'a,
+) -> BoxedFuture<'a, ()> {
+    Box::pin(async {
+        node.until_caught_up().await;
+        task.await;
+    })
+}
+
+fn run_if<'a>(is_needed: bool, task: impl Future<Output = ()> + Send + 'a) -> BoxedFuture<'a, ()> {
+    Box::pin(async move {
+        if is_needed {
+            task.await;
+        }
+    })
+}

@@ -1,0 +1,217 @@
+//! Takes this node's part in deciding which steps have failed, and has a broken state rebuilt (decision 53).
+
+use std::future::pending;
+
+use quorate_core::Index;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tracing::{error, warn};
+
+use super::{divergence::TICKS_PER_COMPARISON, shared::NodeShared};
+use crate::{
+    confirm::{Obstacle, Replies, Standing, Step, Verdict},
+    error::Stopped,
+    problem::{Problem, ProblemKind},
+    replica::Control,
+};
+
+/// After this many attempts to restore its own snapshot, a node stops.
+const REBUILD_ATTEMPTS: u32 = 3;
+
+/// For this many ticks after a voter has missed a deadline, the leader does not wait for its votes.
+const LATE_TICKS: u32 = 10;
+
+impl NodeShared {
+    // ---- on every voter ----
+
+    /// Proposes this node's votes and objections. Never returns.
+    pub(super) async fn vote_forever(&self) {
+        let node = self.raft.id().0;
+        self.propose_whatever_is_due(|standing| {
+            let objection = standing.due_objection(node).map(Control::Verdict);
+            objection.or_else(|| standing.due_vote(node).map(Control::Vote))
+        })
+        .await;
+    }
+
+    /// Reports a failure that stays undecided, and counts the failed steps. Never returns.
+    pub(super) async fn watch_failures(&self) {
+        let failed = |standing: &Standing| standing.count.as_ref().map_or(0, |count| count.verdicts.failed);
+        let mut counted = failed(&self.monitor.standing());
+        loop {
+            let first = self.monitor.standing().first_undecided();
+            let changed = self.monitor.until(|standing| {
+                (standing.first_undecided() != first || failed(standing) > counted).then(|| failed(standing))
+            });
+
+            match first {
+                Some(step) => {
+                    if timeout(self.policy.tick * 2, changed).await.is_err() {
+                        self.report_undecided(step).await;
+                        continue;
+                    }
+                }
+                None => drop(changed.await),
+            }
+
+            self.monitor.problems.clear("verdict", ProblemKind::Undecided);
+            let total = failed(&self.monitor.standing()).max(counted);
+            self.raft.count_failed_steps(total - std::mem::replace(&mut counted, total));
+        }
+    }
+
+    async fn report_undecided(&self, step: Step) {
+        let count = self.monitor.standing().count.clone().unwrap_or_default();
+        let obstacle = count.verdicts.check_failure(step, &count.voters, &count.voters).err();
+        let Step { index, position } = step;
+
+        let (what, advice) = if obstacle == Some(Obstacle::OtherBuild) {
+            (
+                format!(
+                    "a step at index {index} has failed here, but another build may have acknowledged it"
+                ),
+                format!(
+                    "Start one voter with the build that was leading then, or with a corrected one. To drop the step \
+                     even so, start the nodes with `QUORATE_SKIP={index}.{position}`"
+                ),
+            )
+        } else {
+            (
+                format!(
+                    "a step at index {index} has failed here, and most voters have not said whether it did there"
+                ),
+                "Check that they run, and that they have caught up".to_owned(),
+            )
+        };
+        let problem = Problem::new(ProblemKind::Undecided, what, advice);
+
+        // No other member is going to run that build.
+        if obstacle == Some(Obstacle::OtherBuild) && count.voters == [self.raft.id().0] {
+            let why = format!("{}; {problem}", self.explain_failure(step));
+            return self.stop_and_wait(Stopped::Incompatible { why }).await;
+        }
+        error!(node = %self.raft.id(), "this node serves nothing: {problem}");
+        self.monitor.problems.set("verdict", problem);
+    }
+
+    pub(super) fn explain_failure(&self, step: Step) -> String {
+        let known = self.monitor.failures.explanation(step);
+        known.unwrap_or_else(|| {
+            format!("a step at index {} has failed; the members' logs say why", step.index)
+        })
+    }
+
+    // ---- on the leader ----
+
+    /// Proposes what only a leader may. Never returns.
+    pub(super) async fn lead_verdicts(&self) {
+        loop {
+            let changed = self.raft.leader_changed();
+            let term = self.term_as_leader().filter(|_| self.kind.is_typed());
+            let lead = async {
+                let Some(term) = term else { return pending().await };
+                tokio::join!(self.claim_replies(term.0), self.declare_failures(term.0));
+            };
+            tokio::select! {
+                biased;
+                () = changed => {}
+                () = lead => {}
+            }
+        }
+    }
+
+    /// Says in the log that this build replies, unless it does already. Never returns.
+    async fn claim_replies(&self, term: u64) {
+        let build = self.policy.build;
+        self.propose_whatever_is_due(|standing| {
+            // Otherwise the build would count as one that may have acknowledged the undecided step.
+            let count = standing.count.as_ref().filter(|_| standing.is_decided())?;
+            (!count.verdicts.is_replier(build)).then_some(Control::Replies(Replies { build, term }))
+        })
+        .await;
+    }
+
+    /// Declares the steps failed that have failed here and on the others. Never returns.
+    async fn declare_failures(&self, term: u64) {
+        let node = self.raft.id().0;
+        // The voters that have missed a deadline, and when. One whose state machine is stuck must not delay every verdict.
+        let mut late: Vec<(u64, Instant)> = Vec::new();
+        loop {
+            let first = self.monitor.until(Standing::first_undecided).await;
+            let deadline = Instant::now() + self.policy.tick;
+
+            let silent = self.silent_voters().await;
+            late.retain(|(_, since)| since.elapsed() < self.policy.tick * LATE_TICKS);
+            let waived: Vec<_> = late.iter().map(|(voter, _)| *voter).chain(silent.iter().copied()).collect();
+
+            let find = |waived: &[u64], standing: &Standing| -> Option<Option<Verdict>> {
+                let is_over = standing.first_undecided() != Some(first);
+                if is_over { Some(None) } else { standing.due_failure(node, term, waived).map(Some) }
+            };
+            let verdict = match timeout_at(deadline, self.monitor.until(|it| find(&waived, it))).await {
+                Ok(verdict) => verdict,
+                Err(_) => {
+                    let missing = self.monitor.standing().voters_without(first);
+                    let answering = missing.into_iter().filter(|voter| !silent.contains(voter));
+                    late = answering.map(|voter| (voter, Instant::now())).collect();
+                    self.monitor.until(|it| find(&it.voters(), it)).await
+                }
+            };
+
+            // Whoever has objected is not late.
+            let Some(verdict) = verdict else {
+                late.clear();
+                continue;
+            };
+            let missing = self.monitor.standing().voters_without(first);
+            late.retain(|(voter, _)| missing.contains(voter));
+
+            let _repeated = self.raft.propose(Control::Verdict(verdict)).await;
+            let is_applied = self.monitor.until(|it| (it.first_undecided() != Some(first)).then_some(()));
+            let _repeated = timeout(self.policy.tick, is_applied).await;
+        }
+    }
+
+    async fn silent_voters(&self) -> Vec<u64> {
+        let Ok(status) = self.raft.status().await else { return Vec::new() };
+        let voters = self.monitor.standing().voters();
+        voters.into_iter().filter(|voter| status.answering.iter().all(|node| node.0 != *voter)).collect()
+    }
+
+    // ---- undoing a step in memory ----
+
+    /// Has the state rebuilt whenever a step has left it half changed. Never returns.
+    pub(super) async fn rebuild_forever(&self) {
+        let mut failed_attempts = 0;
+        loop {
+            // A replica that has departed gets a peer's state in any case.
+            let is_due = |it: &Standing| it.broken_at.filter(|_| !self.monitor.is_withdrawn.get());
+            let index = Index(self.monitor.until(is_due).await);
+
+            let origin = self.monitor.origin.get();
+            let Err(error) = self.raft.rebuild_state(origin).await else {
+                failed_attempts = 0;
+                continue;
+            };
+
+            failed_attempts += 1;
+            warn!(node = %self.raft.id(), %error, "cannot undo a failed step");
+            if failed_attempts == REBUILD_ATTEMPTS {
+                return self.stop_and_wait(Stopped::NotUndone { index, why: error }).await;
+            }
+            sleep(self.policy.tick).await;
+        }
+    }
+
+    /// Drops what only a replay from before the node's snapshot would need. Never returns.
+    pub(super) async fn forget_the_past(&self) {
+        loop {
+            if let Ok(status) = self.raft.status().await
+                && status.raft.base.index > Index(0)
+            {
+                self.monitor.failures.forget_through(status.raft.base.index.0);
+                self.monitor.origin.set(None);
+            }
+            sleep(self.policy.tick * TICKS_PER_COMPARISON).await;
+        }
+    }
+}

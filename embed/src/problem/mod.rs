@@ -1,0 +1,75 @@
+//! [`Problem`]: something that is wrong with a node, and what to do about it.
+//!
+//! | Module | Job |
+//! | --- | --- |
+//! | `list` | Keeps the problems that a node's state machine and tasks have found |
+//! | `panics` | Catches a panic, and says where it happened |
+//! | `supervisor` | Restarts a task that has panicked |
+
+mod list;
+mod panics;
+mod supervisor;
+
+use std::fmt;
+
+pub(crate) use list::Problems;
+pub(crate) use panics::{Panic, catch, catch_future, record_panic_locations};
+pub(crate) use supervisor::{Backoff, Supervisor};
+
+/// Something that is wrong with a node. See [`Status::problems`](crate::Status::problems).
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Problem {
+    /// What it concerns.
+    pub kind: ProblemKind,
+    /// What is wrong. The wording may change.
+    pub what: String,
+    /// What to do about it. The wording may change.
+    pub advice: String,
+}
+
+/// What a [`Problem`] concerns.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[non_exhaustive]
+pub enum ProblemKind {
+    /// The node's start has not returned.
+    Starting,
+    /// The node has stopped, or its start has failed.
+    Stopped,
+    /// The node's previous run ended while it applied an entry.
+    Crashed,
+    /// A command, a timer or a read has been running for several election timeouts.
+    Stalled,
+    /// A step has failed on this node, and the members have not agreed on its outcome for an election timeout.
+    Undecided,
+    /// A command or a timer has [failed](crate::App#panics) on this node within the last ten minutes.
+    FailedStep,
+    /// A timer could not schedule a command within the last ten minutes.
+    DroppedTimer,
+    /// The node's state is not the [confirmed](crate::App#determinism) one.
+    Diverged,
+    /// No majority agrees on a state.
+    Disputed,
+    /// The state cannot be hashed or serialized, so it is not compared, or there are no snapshots and backups.
+    Unwritable,
+    /// The switch to this release's [version](crate::App#upgrades) has failed.
+    Migration,
+    /// A [leader's task](crate::Node::while_leader), or one of the node's own, has failed within the last ten minutes.
+    Task,
+    /// The time is not confirmed, or a clock is wrong.
+    Clock,
+    /// A [scheduled backup](crate::Builder::backups) has failed or is overdue.
+    Backup,
+}
+
+impl Problem {
+    pub(crate) fn new(kind: ProblemKind, what: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self { kind, what: what.into(), advice: advice.into() }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}. {}", self.what, self.advice)
+    }
+}

@@ -1,0 +1,81 @@
+//! Catches a panic of the application's code, and says where it happened.
+
+use std::{
+    any::Any,
+    cell::RefCell,
+    fmt,
+    future::poll_fn,
+    panic::{self, AssertUnwindSafe, catch_unwind, resume_unwind},
+    pin::pin,
+    sync::Once,
+    task::Poll,
+};
+
+use crate::format::printable;
+
+thread_local! {
+    /// The message and the location of this thread's last panic.
+    static LAST: RefCell<Option<(String, String)>> = const { RefCell::new(None) };
+}
+
+/// A panic that was caught.
+pub(crate) struct Panic {
+    payload: Box<dyn Any + Send>,
+    location: Option<String>,
+}
+
+/// Adds a panic hook that records locations, which a panic's payload lacks. The previous hook is still called.
+pub(crate) fn record_panic_locations() {
+    static INSTALLED: Once = Once::new();
+    INSTALLED.call_once(|| {
+        let previous = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            let last = info.location().map(|at| (message_of(info.payload()).to_owned(), at.to_string()));
+            let _thread_is_ending = LAST.try_with(|cell| cell.replace(last));
+            previous(info);
+        }));
+    });
+}
+
+/// Runs `code`. The caller must not use what a panic may have left half changed.
+pub(crate) fn catch<T>(code: impl FnOnce() -> T) -> Result<T, Panic> {
+    catch_unwind(AssertUnwindSafe(code)).map_err(Panic::new)
+}
+
+/// Runs `future`, which is dropped if it panics.
+pub(crate) async fn catch_future<T>(future: impl Future<Output = T>) -> Result<T, Panic> {
+    let mut future = pin!(future);
+    poll_fn(|cx| match catch(|| future.as_mut().poll(cx)) {
+        Ok(poll) => poll.map(Ok),
+        Err(panic) => Poll::Ready(Err(panic)),
+    })
+    .await
+}
+
+impl Panic {
+    #[cold]
+    fn new(payload: Box<dyn Any + Send>) -> Self {
+        // `resume_unwind` calls no hook, so the record may be that of an earlier panic.
+        let last = LAST.take().filter(|(message, _)| message == message_of(&*payload));
+        Self { payload, location: last.map(|(_, location)| location) }
+    }
+
+    pub(crate) fn resume(self) -> ! {
+        resume_unwind(self.payload)
+    }
+}
+
+impl fmt::Display for Panic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let message = printable(message_of(&*self.payload));
+        match &self.location {
+            Some(location) => write!(f, "panicked at {location}: {message}"),
+            None => write!(f, "panicked: {message}"),
+        }
+    }
+}
+
+fn message_of(payload: &(dyn Any + Send)) -> &str {
+    let text = payload.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| payload.downcast_ref().copied()).unwrap_or("no message")
+}

@@ -1,0 +1,122 @@
+//! Keeps this replica's failed steps from showing until a verdict has decided them (decision 53).
+
+use quorate_core::{Index, LogId, StateMachine};
+
+use super::Replica;
+use crate::confirm::{Cause, Replies, Verdict, Vote};
+
+impl<M: StateMachine> Replica<M> {
+    // ---- entries ----
+
+    pub(super) fn count_vote(&mut self, vote: Vote) {
+        if let Some(count) = &mut self.count {
+            count.vote(vote);
+        }
+    }
+
+    pub(super) fn set_replier(&mut self, entry: LogId, Replies { build, term }: Replies) {
+        if let Some(count) = self.count.as_mut().filter(|_| term == entry.term.0) {
+            count.verdicts.set_replier(build, entry.index.0);
+        }
+    }
+
+    pub(super) fn apply_verdict(&mut self, entry: LogId, verdict: &Verdict) {
+        if !self.count.as_mut().is_some_and(|count| count.verdicts.decide(verdict, entry.term.0)) {
+            return;
+        }
+        self.decided_ahead = self.decided_ahead.max(verdict.through);
+        self.monitor.failures.skip(&verdict.failed, true);
+
+        // Its outcomes are unknown, or no longer matter.
+        if self.has_given_up || self.is_withdrawn() {
+            return;
+        }
+
+        let decided = self.undecided.partition_point(|failure| failure.step <= verdict.through);
+        let own = self.undecided.drain(..decided).map(|failure| failure.step);
+        if !own.eq(verdict.failed.iter().copied()) {
+            let step = verdict.through;
+            self.depart(Index(step.index), Cause::Verdict { step, witness: verdict.node });
+        }
+    }
+
+    /// Notes a verdict in an entry that has yet to be applied, so that a corrected release does not run its steps.
+    pub(super) fn expect_verdict(&mut self, entry: LogId, verdict: &Verdict) {
+        let decided = self.count.as_ref().map(|count| count.verdicts.decided).unwrap_or_default();
+        if verdict.follows(self.decided_ahead.max(decided), entry.term.0) {
+            self.decided_ahead = verdict.through;
+            self.monitor.failures.skip(&verdict.failed, false);
+        }
+    }
+
+    /// A confirmation at `index` lets all earlier steps stand that have no verdict.
+    pub(super) fn overrule_failures_through(&self, index: u64) {
+        let first = self.undecided.first().filter(|first| first.step.index <= index);
+        if let Some(first) = first.filter(|_| !self.is_withdrawn()) {
+            self.depart(Index(index), Cause::Failure(first.step));
+        }
+    }
+
+    // ---- this replica's own failures ----
+
+    /// Takes note of the steps that have failed in the entry at `index`.
+    pub(super) fn collect_failures(&mut self, index: Index) {
+        let new = self.monitor.failures.take_new();
+        if new.is_empty() {
+            return;
+        }
+        if !self.is_withdrawn() {
+            self.undecided.extend(new);
+        }
+
+        if self.monitor.failures.is_state_broken.get() {
+            self.has_given_up = true;
+            self.broken_at = Some(index);
+        }
+        self.publish(index);
+    }
+
+    /// Returns whether a reply to a command may leave this replica.
+    pub(super) fn may_reply(&self) -> bool {
+        // Otherwise the members could not tell on which builds a step must fail.
+        let is_replier = self.count.as_ref().is_none_or(|count| count.verdicts.is_replier(self.checks.build));
+        !self.is_withdrawn() && !self.is_undecided() && (is_replier || !self.is_typed())
+    }
+
+    /// Returns whether the state must not be shown yet, because a failure awaits its verdict.
+    pub(crate) fn is_undecided(&self) -> bool {
+        self.monitor.failures.are_undecided.get()
+    }
+
+    /// Lets the events and the callers go on that no longer wait for a verdict.
+    pub(super) fn release_decided(&self) {
+        let is_waiting = !self.undecided.is_empty() || self.broken_at.is_some();
+        if self.is_undecided() && self.broken_at.is_none() && !self.is_withdrawn() {
+            self.adapter.release_events(self.machine(), self.undecided.first().map(|first| first.step));
+        }
+        self.monitor.failures.are_undecided.set(is_waiting && !self.is_withdrawn());
+    }
+
+    /// Called once a snapshot has replaced the state that had reached `last`. Returns whether it is the beginning of a
+    /// rebuild, after which the state will be as it was.
+    pub(super) fn follow_restore(&mut self, last: Index) -> bool {
+        let failures = &self.monitor.failures;
+        failures.is_state_broken.set(false);
+
+        // Otherwise the snapshot comes from a peer, and includes the step.
+        let is_rebuild = self.broken_at.take().is_some_and(|at| self.monitor.changed_at() < at.0);
+        self.rebuilds_until = is_rebuild.then_some(last);
+        if !is_rebuild {
+            failures.forget_undecided();
+        }
+        is_rebuild
+    }
+
+    /// Ends the rebuild if it has reached `index`.
+    pub(super) fn finish_rebuild(&mut self, index: Index) {
+        if self.rebuilds_until.take_if(|until| *until <= index).is_some() {
+            self.publish_variants();
+            self.publish(index);
+        }
+    }
+}

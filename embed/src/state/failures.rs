@@ -1,0 +1,215 @@
+//! [`Failures`]: the steps that fail on this node, and those that it must skip (decision 53). None of it is replicated.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    mem,
+    sync::{
+        Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use tokio::time::Instant;
+use tracing::error;
+
+use super::monitor::Flag;
+use crate::{
+    confirm::{Failure, Step},
+    env::replay_note::{Place, ReplayNote},
+};
+
+/// How many explanations are kept for the callers of failed commands.
+const EXPLANATIONS: usize = 64;
+
+/// A client may repeat a failing command without a pause, so at most one is logged in this time.
+const LOG_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(crate) struct Failures {
+    /// Whether the cluster has passed the gate, so that a step may fail.
+    pub(crate) are_allowed: Flag,
+    /// Steps are skipped as usual, but one that this node cannot apply stops it.
+    pub(crate) stop_at_panic: Flag,
+    /// The replica shows nothing, because a failure awaits its verdict.
+    pub(crate) are_undecided: Flag,
+    /// A step has left a state in memory half changed.
+    pub(crate) is_state_broken: Flag,
+    /// The note, while the node replays its log.
+    pub(crate) note: OnceLock<ReplayNote>,
+    pub(crate) is_noting: Flag,
+
+    // Every entry needs these, so they do without a lock.
+    has_new: Flag,
+    /// The last entry with a step to skip.
+    last_skip: AtomicU64,
+    /// The entry that is being applied, or 0, and 1 more than the position of its running timer, or 0.
+    running: [AtomicU64; 2],
+
+    lists: Mutex<Lists>,
+}
+
+#[derive(Debug, Default)]
+struct Lists {
+    build: u64,
+    by_operator: BTreeSet<Place>,
+    /// The steps that fail in every replay, each with its [build](Failure::build).
+    skips: BTreeMap<Step, u64>,
+    /// The steps that have failed in the current entry.
+    new: BTreeMap<Step, u64>,
+    explanations: VecDeque<(Step, String)>,
+    logged_at: Option<Instant>,
+    unlogged: u64,
+}
+
+impl Failures {
+    pub(crate) fn configure(&self, build: u64, by_operator: &BTreeSet<Place>) {
+        let mut lists = self.lists();
+        lists.build = build;
+        lists.by_operator.clone_from(by_operator);
+        self.last_skip.fetch_max(by_operator.last().map_or(0, |place| place.index), Relaxed);
+    }
+
+    // ---- for the code that runs steps ----
+
+    /// Records what is running, so that it can be named if it hangs or ends the process.
+    pub(super) fn set_running(&self, place: Option<Place>) {
+        let [index, timer] = &self.running;
+        index.store(place.map_or(0, |place| place.index), Relaxed);
+        timer.store(place.and_then(|place| place.position).map_or(0, |timer| u64::from(timer) + 1), Relaxed);
+
+        if self.is_noting.get()
+            && let Some(note) = self.note.get()
+        {
+            note.write(place);
+        }
+    }
+
+    pub(crate) fn stop_noting(&self) {
+        self.is_noting.set(false);
+        self.note.get().inspect(|note| note.write(None));
+    }
+
+    pub(crate) fn running(&self) -> Option<Place> {
+        let [index, timer] = self.running.each_ref().map(|part| part.load(Relaxed));
+        let timer = timer.checked_sub(1).and_then(|timer| u32::try_from(timer).ok());
+        (index > 0).then_some(Place { index, position: timer })
+    }
+
+    /// Returns whether `step`, which is at `place`, must not run. It then counts as failed.
+    pub(super) fn skips(&self, step: Step, place: Place) -> bool {
+        if step.index > self.last_index() {
+            return false;
+        }
+
+        let mut lists = self.lists();
+        let is_named = [place, Place { position: Some(step.position), ..place }]
+            .iter()
+            .any(|place| lists.by_operator.contains(place));
+        let by_operator = is_named.then_some(Failure::EVERY_BUILD);
+        let Some(build) = by_operator.or_else(|| lists.skips.get(&step).copied()) else { return false };
+        if by_operator.is_some() {
+            lists.explain(step, format!("the step at index {place} was skipped, as `QUORATE_SKIP` says"));
+        }
+        self.add(&mut lists, step, build);
+        true
+    }
+
+    /// Records that `step` has failed on this build.
+    pub(super) fn fail(&self, step: Step, explanation: String) {
+        let mut lists = self.lists();
+        let build = lists.build;
+        lists.skips.insert(step, build);
+        self.last_skip.fetch_max(step.index, Relaxed);
+
+        lists.explain(step, explanation);
+        self.add(&mut lists, step, build);
+    }
+
+    fn add(&self, lists: &mut Lists, step: Step, build: u64) {
+        lists.new.insert(step, build);
+        self.has_new.set(true);
+        self.are_undecided.set(true);
+    }
+
+    pub(super) fn has_new(&self) -> bool {
+        self.has_new.get()
+    }
+
+    /// Returns whether a step of this run, and not of the past, has failed in the current entry.
+    pub(super) fn has_new_on_this_build(&self) -> bool {
+        let lists = self.lists();
+        lists.new.values().any(|build| *build == lists.build)
+    }
+
+    /// Returns whether a step of the entry at `index` has failed in this run.
+    pub(super) fn has_failed_at(&self, index: u64) -> bool {
+        if index > self.last_index() {
+            return false;
+        }
+        let lists = self.lists();
+        let mut steps = lists.skips.range(Step { index, position: 0 }..=Step { index, position: u32::MAX });
+        steps.any(|(_, build)| *build == lists.build)
+    }
+
+    // ---- for the replica and the node ----
+
+    /// Returns the last entry in which a step has failed or is to be skipped, or 0.
+    pub(crate) fn last_index(&self) -> u64 {
+        self.last_skip.load(Relaxed)
+    }
+
+    /// Returns the failures of the current entry, in order.
+    pub(crate) fn take_new(&self) -> Vec<Failure> {
+        if !self.has_new.get() {
+            return Vec::new();
+        }
+        self.has_new.set(false);
+        mem::take(&mut self.lists().new).into_iter().map(|(step, build)| Failure { step, build }).collect()
+    }
+
+    /// Skips `steps` from now on, because of a verdict. One that `is_certain` replaces this node's own findings.
+    pub(crate) fn skip(&self, steps: &[Step], is_certain: bool) {
+        let mut lists = self.lists();
+        for step in steps {
+            if is_certain || !lists.skips.contains_key(step) {
+                lists.skips.insert(*step, Failure::NO_BUILD);
+            }
+            self.last_skip.fetch_max(step.index, Relaxed);
+        }
+    }
+
+    /// Lets the steps run again that have no verdict, because they have failed on another state.
+    pub(crate) fn forget_undecided(&self) {
+        self.lists().skips.retain(|_, build| *build == Failure::NO_BUILD);
+    }
+
+    /// Forgets the steps that a snapshot at `index` includes.
+    pub(crate) fn forget_through(&self, index: u64) {
+        self.lists().skips.retain(|step, _| step.index > index);
+    }
+
+    /// Returns why `step` has failed, if that was on this node and not long ago.
+    pub(crate) fn explanation(&self, step: Step) -> Option<String> {
+        let lists = self.lists();
+        lists.explanations.iter().find(|(known, _)| *known == step).map(|(_, text)| text.clone())
+    }
+
+    fn lists(&self) -> MutexGuard<'_, Lists> {
+        self.lists.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Lists {
+    fn explain(&mut self, step: Step, text: String) {
+        if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_PAUSE) {
+            self.logged_at = Some(Instant::now());
+            error!(others_not_logged = mem::take(&mut self.unlogged), "{text}");
+        } else {
+            self.unlogged += 1;
+        }
+
+        self.explanations.truncate(EXPLANATIONS - 1);
+        self.explanations.push_front((step, text));
+    }
+}

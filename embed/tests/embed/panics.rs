@@ -1,0 +1,510 @@
+//! A command or a timer that panics, in memory and on tables.
+
+use std::{
+    env,
+    process::{self, Output},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    time::Duration,
+};
+
+use quorate::{
+    App, Builder, Error, Node, ProblemKind, Replicate, Result, Typed,
+    service::{Context, Service},
+    tables::{Table, TableService, Tables, Tx, View},
+    testing::Cluster,
+};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio::{task::JoinSet, time::sleep};
+
+use crate::support::{Cell, Log, Site, copy_dir, has_problem, until, within};
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum Op {
+    Add(u64),
+    /// Has all kinds of effects, and then panics unless the release is a corrected one. That adds 1,000.
+    Poison,
+    /// Like `Poison`, but only the first replica to get there panics.
+    PoisonOnce,
+    Abort,
+    /// Counts how often it is applied in this process.
+    Count,
+    Later(Box<Op>),
+}
+
+const BUGGY: bool = false;
+const FIXED: bool = true;
+
+static IS_POISON_LEFT: AtomicBool = AtomicBool::new(false);
+static COUNTED: AtomicU64 = AtomicU64::new(0);
+
+/// Applies `op` through `add`, which returns the new total.
+fn run<S>(op: Op, is_fixed: bool, cx: &mut Context<S>, mut add: impl FnMut(u64) -> u64) -> u64
+where
+    S: Replicate<Command = Op, Event = u64>,
+{
+    let total = match op {
+        Op::Add(amount) => add(amount),
+        Op::Poison | Op::PoisonOnce => {
+            let total = add(1000);
+            let timer = cx.schedule(Duration::from_secs(1), Op::Add(1_000_000));
+            let noise = cx.random();
+            cx.emit(noise);
+
+            let is_spared = matches!(op, Op::PoisonOnce) && !IS_POISON_LEFT.swap(false, SeqCst);
+            assert!(is_fixed || is_spared, "poisoned");
+            cx.cancel(timer);
+            total
+        }
+        Op::Abort => process::abort(),
+        Op::Count => COUNTED.fetch_add(1, SeqCst),
+        Op::Later(op) => {
+            cx.schedule(Duration::from_secs(1), *op);
+            add(0)
+        }
+    };
+    cx.emit(total);
+    total
+}
+
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+struct InMemory<const IS_FIXED: bool> {
+    total: u64,
+}
+
+impl<const IS_FIXED: bool> Service for InMemory<IS_FIXED> {
+    type Command = Op;
+    type Reply = u64;
+    type Event = u64;
+
+    fn apply(&mut self, op: Op, cx: &mut Context<Self>) -> u64 {
+        run(op, IS_FIXED, cx, |amount| {
+            self.total += amount;
+            self.total
+        })
+    }
+}
+
+const TOTAL: Table<(), u64> = Table::new("total");
+
+struct Rows<const IS_FIXED: bool>;
+
+type OnTables<const IS_FIXED: bool> = Tables<Rows<IS_FIXED>>;
+
+impl<const IS_FIXED: bool> TableService for Rows<IS_FIXED> {
+    type Command = Op;
+    type Reply = u64;
+    type Error = ();
+    type Event = u64;
+
+    fn apply(tx: &mut Tx, op: Op, cx: &mut Context<Tables<Self>>) -> Result<u64, ()> {
+        Ok(run(op, IS_FIXED, cx, |amount| {
+            let total = tx.get(TOTAL, ()).unwrap_or(0) + amount;
+            tx.insert(TOTAL, (), total);
+            total
+        }))
+    }
+}
+
+/// What both kinds of state have in common.
+trait Shop: Typed + Replicate<Command = Op, Event = u64, Reply: Send + DeserializeOwned> + 'static {
+    const IS_ON_DISK: bool;
+
+    fn start(builder: Builder) -> impl Future<Output = Result<Node<Self>>> + Send + 'static;
+    fn total(state: &Self::State) -> u64;
+}
+
+impl<const IS_FIXED: bool> Shop for InMemory<IS_FIXED> {
+    const IS_ON_DISK: bool = false;
+
+    fn start(builder: Builder) -> impl Future<Output = Result<Node<Self>>> + Send + 'static {
+        builder.start(Self::default())
+    }
+
+    fn total(state: &Self) -> u64 {
+        state.total
+    }
+}
+
+impl<const IS_FIXED: bool> Shop for OnTables<IS_FIXED> {
+    const IS_ON_DISK: bool = true;
+
+    fn start(builder: Builder) -> impl Future<Output = Result<Node<Self>>> + Send + 'static {
+        builder.start_tables()
+    }
+
+    fn total(view: &View) -> u64 {
+        view.get(TOTAL, ()).unwrap_or(0)
+    }
+}
+
+async fn cluster<S: Shop>() -> Cluster<S> {
+    Cluster::start_with(3, |builder, _| S::start(builder)).await.unwrap()
+}
+
+async fn start<S: Shop>(site: &Site, position: usize) -> Node<S> {
+    within(S::start(site.builder(position))).await.unwrap()
+}
+
+async fn propose<S: Shop>(node: &Node<S>, op: Op) -> Result<()> {
+    node.propose(op).await.map(drop)
+}
+
+async fn total<S: Shop>(node: &Node<S>) -> u64 {
+    node.read(S::total).await.unwrap()
+}
+
+async fn until_total<S: Shop>(node: &Node<S>, expected: u64) {
+    until(async || node.read(S::total).await.is_ok_and(|total| total == expected)).await;
+}
+
+#[track_caller]
+fn assert_panicked(result: &Result<()>) {
+    assert!(matches!(result, Err(Error::Panicked { .. })), "{result:?}");
+}
+
+/// Defines each test for both kinds of state. It gets the buggy release and the fixed one.
+macro_rules! for_both {
+    ($($name:ident, start_paused = $is_paused:literal;)+) => {$(
+        mod $name {
+            use super::*;
+
+            #[tokio::test(start_paused = $is_paused)]
+            async fn in_memory() {
+                super::$name::<InMemory<BUGGY>, InMemory<FIXED>>().await;
+            }
+
+            #[tokio::test(start_paused = $is_paused)]
+            async fn on_tables() {
+                super::$name::<OnTables<BUGGY>, OnTables<FIXED>>().await;
+            }
+        }
+    )+};
+}
+
+for_both! {
+    a_panic_fails_one_command_of_its_batch, start_paused = true;
+    a_timer_that_panics_is_used_up, start_paused = true;
+    a_panic_needs_no_answer_from_a_dead_member, start_paused = true;
+    a_corrected_release_does_not_apply_a_failed_step, start_paused = false;
+    a_success_outranks_a_majority_that_panics, start_paused = false;
+    a_release_that_panics_at_an_acknowledged_command_does_not_start, start_paused = false;
+    a_restored_cluster_does_not_apply_a_failed_step, start_paused = false;
+    backups_succeed_while_commands_panic, start_paused = false;
+}
+
+#[expect(clippy::extra_unused_type_parameters, reason = "the macro passes both")]
+async fn a_panic_fails_one_command_of_its_batch<Buggy: Shop, Fixed>() {
+    let log = Log::capture();
+    let mut cluster = cluster::<Buggy>().await;
+    let follower = cluster.node((cluster.leader().await + 1) % 3).clone();
+    let mut events = follower.subscribe();
+
+    // The first round needs a rebuild from the initial state, and the third one from a snapshot.
+    for round in 1..=3 {
+        let mut calls = JoinSet::new();
+        for op in [Op::Add(1), Op::Poison, Op::Add(1), Op::Poison, Op::Add(1)] {
+            let node = follower.clone();
+            calls.spawn(async move { (matches!(op, Op::Poison), propose(&node, op).await) });
+        }
+        for (is_poison, result) in calls.join_all().await {
+            if is_poison { assert_panicked(&result) } else { result.unwrap() }
+        }
+
+        for position in 0..3 {
+            assert_eq!(total(cluster.node(position)).await, 3 * round);
+        }
+        for expected in 3 * round - 2..=3 * round {
+            assert_eq!(events.next().await, Some(Ok(expected)));
+        }
+        if round == 2 {
+            follower.raft().snapshot().await.unwrap();
+            sleep(Duration::from_secs(700)).await;
+            propose(&follower, Op::Add(0)).await.unwrap();
+            assert_eq!(events.next().await, Some(Ok(6)));
+        }
+    }
+
+    let error = propose(&follower, Op::Poison).await.unwrap_err().to_string();
+    for text in ["`Poison` at index", "panics.rs:", "poisoned"] {
+        assert!(error.contains(text) && log.contains(text), "{error}");
+    }
+    assert_eq!(follower.status().await.failed_steps, 7);
+    assert!(follower.is_ready().await && has_problem(&follower, ProblemKind::FailedStep).await);
+
+    drop(follower);
+    cluster.restart(0..3).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!((total(cluster.node(0)).await, cluster.node(0).status().await.failed_steps), (9, 7));
+}
+
+#[expect(clippy::extra_unused_type_parameters, reason = "the macro passes both")]
+async fn a_timer_that_panics_is_used_up<Buggy: Shop, Fixed>() {
+    let cluster = cluster::<Buggy>().await;
+    let node = cluster.node(0);
+    for op in [Op::Add(1), Op::Poison, Op::Add(2)] {
+        propose(node, Op::Later(op.into())).await.unwrap();
+    }
+
+    sleep(Duration::from_secs(30)).await;
+    assert_eq!((total(node).await, node.status().await.failed_steps), (3, 1));
+    assert!(node.status().await.problem.unwrap().contains("the timer `Poison`"));
+}
+
+#[expect(clippy::extra_unused_type_parameters, reason = "the macro passes both")]
+async fn a_panic_needs_no_answer_from_a_dead_member<Buggy: Shop, Fixed>() {
+    let mut cluster = cluster::<Buggy>().await;
+    let dead = cluster.leader().await;
+    cluster.stop(dead).await;
+
+    let node = cluster.node(cluster.leader().await);
+    assert_panicked(&propose(node, Op::Poison).await);
+    let began = tokio::time::Instant::now();
+    assert_panicked(&propose(node, Op::Poison).await);
+    assert!(began.elapsed() < Duration::from_millis(500), "it waited again");
+
+    cluster.restart([dead]).await.unwrap();
+    assert_eq!(total(cluster.node(dead)).await, 0);
+}
+
+async fn a_corrected_release_does_not_apply_a_failed_step<Buggy: Shop, Fixed: Shop>() {
+    for size in [1, 3] {
+        let site = Site::new(size);
+        let starts: Vec<_> =
+            (0..size).map(|position| tokio::spawn(Buggy::start(site.builder(position)))).collect();
+        let mut buggy = Vec::new();
+        for start in starts {
+            buggy.push(within(start).await.unwrap().unwrap());
+        }
+        propose(&buggy[0], Op::Add(1)).await.unwrap();
+        assert_panicked(&propose(&buggy[0], Op::Poison).await);
+
+        let mut fixed = Vec::new();
+        for (position, node) in buggy.iter().enumerate() {
+            node.shutdown().await;
+            fixed.push(start::<Fixed>(&site, position).await);
+            assert_eq!(total(&fixed[position]).await, 1);
+        }
+
+        propose(&fixed[0], Op::Poison).await.unwrap();
+        assert_eq!(total(&fixed[size - 1]).await, 1001);
+    }
+}
+
+async fn a_success_outranks_a_majority_that_panics<Buggy: Shop, Fixed: Shop>() {
+    let site = Site::new(3);
+    let (fixed, first, second) =
+        tokio::join!(start::<Fixed>(&site, 0), start::<Buggy>(&site, 1), start::<Buggy>(&site, 2));
+
+    for (round, leader) in [(1, first.id()), (2, fixed.id())] {
+        until(async || {
+            let _not_the_leader = tokio::join!(
+                fixed.raft().transfer_leadership(Some(leader)),
+                first.raft().transfer_leadership(Some(leader)),
+                second.raft().transfer_leadership(Some(leader))
+            );
+            fixed.leader() == Some(leader)
+        })
+        .await;
+
+        propose(&second, Op::Poison).await.unwrap();
+        assert_eq!(total(&fixed).await, 1000 * round);
+        until_total(&first, 1000 * round).await;
+        until_total(&second, 1000 * round).await;
+    }
+    assert_eq!(first.status().await.failed_steps, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_on_one_node_fails_no_command() {
+    let cluster = cluster::<InMemory<BUGGY>>().await;
+    IS_POISON_LEFT.store(true, SeqCst);
+    propose(cluster.node(0), Op::PoisonOnce).await.unwrap();
+
+    assert!(!IS_POISON_LEFT.load(SeqCst));
+    for position in 0..3 {
+        until_total(cluster.node(position), 1000).await;
+    }
+}
+
+async fn a_release_that_panics_at_an_acknowledged_command_does_not_start<Buggy: Shop, Fixed: Shop>() {
+    let site = Site::new(1);
+    let fixed = start::<Fixed>(&site, 0).await;
+    propose(&fixed, Op::Poison).await.unwrap();
+
+    // The copy is as after a crash, before the command was confirmed.
+    let crashed = site.root.path().join("crashed");
+    copy_dir(&site.dir(0), &crashed);
+    fixed.shutdown().await;
+
+    for is_confirmed in [true, false] {
+        if !is_confirmed {
+            copy_dir(&crashed, &site.dir(0));
+        }
+        // Tables need not apply a confirmed command again.
+        match within(Buggy::start(site.builder(0).election_timeout(Duration::from_secs(1)))).await {
+            Ok(buggy) if is_confirmed && Buggy::IS_ON_DISK => buggy.shutdown().await,
+            Ok(_) => panic!("it has started"),
+            Err(error) => assert!(error.to_string().contains("poisoned"), "{error}"),
+        }
+
+        let fixed = start::<Fixed>(&site, 0).await;
+        assert_eq!(total(&fixed).await, 1000);
+        fixed.shutdown().await;
+    }
+}
+
+async fn a_restored_cluster_does_not_apply_a_failed_step<Buggy: Shop, Fixed: Shop>() {
+    let site = Site::new(1);
+    let file = site.root.path().join("backup");
+    let first = start::<Buggy>(&site, 0).await;
+    assert_panicked(&propose(&first, Op::Poison).await);
+    first.backup(&file).await.unwrap();
+    first.shutdown().await;
+
+    let restored = Site::new(1);
+    let buggy = within(Buggy::start(restored.builder(0).restore(&file))).await.unwrap();
+    assert_panicked(&propose(&buggy, Op::Poison).await);
+    buggy.shutdown().await;
+
+    let fixed = start::<Fixed>(&restored, 0).await;
+    assert_eq!((total(&fixed).await, fixed.status().await.failed_steps), (0, 2));
+}
+
+#[expect(clippy::extra_unused_type_parameters, reason = "the macro passes both")]
+async fn backups_succeed_while_commands_panic<Buggy: Shop, Fixed>() {
+    let site = Site::new(1);
+    let node = start::<Buggy>(&site, 0).await;
+    for round in 0..10 {
+        let file = site.root.path().join(format!("backup-{round}"));
+        let (backup, result) = tokio::join!(node.backup(&file), propose(&node, Op::Poison));
+        backup.unwrap();
+        assert_panicked(&result);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_panics_in_one_entry_need_one_rebuild() {
+    let cluster = Cluster::start_with(1, |builder, _| InMemory::<BUGGY>::start(builder)).await.unwrap();
+    propose(cluster.node(0), Op::Count).await.unwrap();
+
+    let mut calls = JoinSet::new();
+    for _ in 0..20 {
+        let node = cluster.node(0).clone();
+        calls.spawn(async move { propose(&node, Op::Poison).await });
+    }
+    calls.join_all().await.iter().for_each(assert_panicked);
+    assert_eq!(COUNTED.load(SeqCst), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_state_can_be_kept_if_the_only_member_that_could_apply_is_lost() {
+    #[derive(Default, Serialize, Deserialize)]
+    struct Picky {
+        #[serde(skip)]
+        is_fixed: std::cell::Cell<bool>,
+        total: u64,
+    }
+
+    static HAS_APPLIED: AtomicBool = AtomicBool::new(false);
+
+    /// So that nobody gets the corrected member's state.
+    impl Clone for Picky {
+        fn clone(&self) -> Self {
+            assert!(!(self.is_fixed.get() && HAS_APPLIED.load(SeqCst)), "no copies");
+            Self { is_fixed: self.is_fixed.clone(), total: self.total }
+        }
+    }
+
+    impl App for Picky {
+        type Command = u64;
+        type Reply = ();
+
+        fn apply(&mut self, amount: u64) {
+            assert!(amount > 0 || self.is_fixed.get());
+            HAS_APPLIED.fetch_or(amount == 0, SeqCst);
+            self.total += amount;
+        }
+    }
+
+    let mut cluster = Cluster::start(Picky::default).await.unwrap();
+    cluster.node(0).read(|picky| picky.is_fixed.set(true)).await.unwrap();
+    let _whoever_leads = tokio::join!(cluster.node(0).propose(0), cluster.node(0).propose(0));
+    until(async || has_problem(cluster.node(0), ProblemKind::Unwritable).await).await;
+    assert!(has_problem(cluster.node(1), ProblemKind::Diverged).await);
+
+    cluster.stop(0).await;
+    let kept = cluster.node(1).id();
+    until(async || cluster.node(1).keep_state(kept).await.is_ok()).await;
+    cluster.node(2).propose(5).await.unwrap();
+    assert_eq!(cluster.node(1).read(|picky| picky.total).await.unwrap(), 5);
+}
+
+#[tokio::test]
+async fn a_node_can_be_set_to_stop() {
+    let site = Site::new(1);
+    let tolerant = start::<InMemory<BUGGY>>(&site, 0).await;
+    assert_panicked(&propose(&tolerant, Op::Poison).await);
+    tolerant.shutdown().await;
+
+    // A step that has failed stays so.
+    let node = within(InMemory::<BUGGY>::start(site.builder(0).stop_on_panic(true))).await.unwrap();
+    assert!(matches!(propose(&node, Op::Poison).await, Err(Error::Unknown(_))));
+    assert!(within(node.stopped()).await.to_string().contains("poisoned"));
+}
+
+#[tokio::test]
+async fn a_command_that_only_one_member_can_decode_stops_nobody() {
+    let site = Site::new(3);
+    let narrow = |position| within(site.builder(position).start(Cell(0_u32)));
+    let (wide, first, second) =
+        tokio::join!(within(site.builder(0).start(Cell(0_u64))), narrow(1), narrow(2));
+    let (wide, narrow) = (wide.unwrap(), [first.unwrap(), second.unwrap()]);
+
+    wide.propose(1 << 33).await.unwrap();
+    for node in &narrow {
+        until(async || node.status().await.problem.is_some_and(|it| it.contains("cannot read the state")))
+            .await;
+    }
+
+    wide.propose(7).await.unwrap();
+    for node in &narrow {
+        until(async || node.read(|cell| cell.0).await.is_ok_and(|value| value == 7)).await;
+    }
+}
+
+/// Runs itself as a child process, which opens the directory in `QUORATE_TEST_DIR`.
+#[tokio::test]
+async fn a_step_that_aborts_is_named_and_can_be_skipped() {
+    if let Some(dir) = env::var_os("QUORATE_TEST_DIR") {
+        tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
+        let node = InMemory::<BUGGY>::start(quorate::builder(dir)).await.unwrap();
+        if total(&node).await == 0 {
+            propose(&node, Op::Add(1)).await.unwrap();
+            propose(&node, Op::Abort).await.unwrap();
+        }
+        assert_eq!((total(&node).await, node.status().await.failed_steps), (1, 1));
+        return node.shutdown().await;
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let run = |skip: &str| {
+        let mut child = process::Command::new(env::current_exe().unwrap());
+        child.args(["--exact", "panics::a_step_that_aborts_is_named_and_can_be_skipped", "--nocapture"]);
+        child.env("QUORATE_TEST_DIR", dir.path()).env("QUORATE_SKIP", skip).current_dir(dir.path());
+        let Output { status, stderr, .. } = child.output().unwrap();
+        (status.success(), String::from_utf8(stderr).unwrap())
+    };
+
+    for _ in 0..2 {
+        let (has_succeeded, log) = run("");
+        assert!(!has_succeeded && !log.contains("QUORATE_SKIP"), "{log}");
+    }
+    let (_, log) = run("");
+    let place = log.split_once("`QUORATE_SKIP=").and_then(|(_, rest)| rest.split_once('`')).expect(&log).0;
+
+    assert!(run("12x").1.contains("QUORATE_SKIP has"));
+    for skip in [place, ""] {
+        let (has_succeeded, log) = run(skip);
+        assert!(has_succeeded, "{log}");
+    }
+}
