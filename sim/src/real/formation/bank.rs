@@ -18,6 +18,9 @@ use crate::{
     rng::Purpose,
 };
 
+/// A counter of the `rollback` workload.
+pub(super) const PANICKED: &str = "commands that panicked";
+
 /// A client's mean pause between two calls, in µs.
 const THINK: u64 = 400_000;
 
@@ -103,6 +106,9 @@ pub(super) async fn deposit(world: &World, running: &Running) -> bool {
         if had_switched {
             world.run.fail("version", format!("{}: after the switch, {error}", running.key));
         }
+    }
+    if matches!(result, Err(Error::Panicked { .. })) {
+        world.run.add_named(PANICKED, 1);
     }
     world.run.note(|| format!("deposit {number} at {}: {result:?}", running.key));
     world.run.digest(&(world.run.now(), number, result.as_ref().ok()));

@@ -13,7 +13,7 @@
 //! | `rollout` | upgrades hosts and rolls them back, and checks the switch |
 //! | `operator` | loses data, moves hosts, and repairs only what the nodes cannot |
 //! | `learner`, `divergence`, `restore`, `rollback` | the workloads of these names |
-//! | `till` | the application of `rollback`, and its faulty releases |
+//! | `till`, `brittle` | the applications of `rollback`, and their faulty releases |
 //! | `lab` | runs copies of the hosts' directories at other addresses |
 //! | `splits` | omits peers and restores backups, and checks that one cluster remains |
 //! | `service` | runs a user's service, or the `timers` or `tables` workload, on the same hosts |
@@ -21,6 +21,7 @@
 //! | `logs` | copies the nodes' log messages into the trace |
 
 mod bank;
+mod brittle;
 mod disk;
 mod divergence;
 mod history;

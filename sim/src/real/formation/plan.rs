@@ -246,8 +246,8 @@ impl Plan {
         let rng = &mut Rng::new(options.seed, Purpose::Rare);
         let defect = rng.pick(&Defect::ALL);
 
-        // A sole voter confirms whatever its memory holds.
-        let fewest = if defect == Defect::CorruptMemory { 3 } else { 1 };
+        // A sole voter confirms whatever its memory holds, and has nobody to tell that a panic was by chance.
+        let fewest = if matches!(defect, Defect::CorruptMemory | Defect::PanicsByChance) { 3 } else { 1 };
         let founders = options.nodes.unwrap_or(rng.pick(&[1, 2, 3, 3, 3, 5])).max(fewest);
         let mut plan = Self::for_service(&Options { nodes: Some(founders), ..options.clone() }, false);
 
@@ -257,8 +257,22 @@ impl Plan {
         }
         let hosts = plan.starts.len();
         let count = 1 + rng.index(hosts + 1);
-        let slots = rng.sample(hosts, count.min(hosts));
-        Self { bad_release: Some(BadRelease { defect, slots }), lists_grow: false, wrong_clock: None, ..plan }
+        let mut bad = BadRelease {
+            defect,
+            slots: rng.sample(hosts, if defect == Defect::PanicsByChance { 1 } else { count.min(hosts) }),
+            is_first: false,
+            has_tables: defect.panics() && rng.chance(0.5),
+        };
+
+        // Otherwise a sound node would apply most commands, and few would fail.
+        if defect == Defect::Panics && rng.chance(0.6) {
+            bad.slots = (0..hosts).collect();
+            bad.is_first = true;
+        }
+        if defect.panics() {
+            plan.ambush = Self::draw(options).ambush / 4.0;
+        }
+        Self { bad_release: Some(bad), lists_grow: false, wrong_clock: None, ..plan }
     }
 
     /// Draws the settings for a restore, during which hosts crash but lose no data.

@@ -3,14 +3,15 @@
 //! - `confirmed`: A state that has been confirmed is part of every later confirmed state.
 //! - `release`: A release that cannot outvote the sound one leaves no trace in the state, and stops no sound node. Otherwise
 //!   a sound node may stop, with an error that names the step by which it goes on from the faulty release's state.
+//! - `panic`: No read shows what a step has done before it panicked.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate::{Error, Stopped};
-use tokio::time::timeout;
+use tokio::{sync::Notify, time::timeout};
 
 use super::{
-    bank,
+    bank, brittle,
     hosts::{Running, World},
     operator::{self, POLL},
     plan::{Plan, Trouble},
@@ -40,11 +41,14 @@ const HOST_PATIENCE: Duration = Duration::from_secs(15);
 const STEP: &str = "adopt_confirmed_state";
 
 /// The faulty release of a run.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct BadRelease {
     pub(super) defect: Defect,
     /// The hosts that get it.
     pub(super) slots: Vec<usize>,
+    /// They have it from their first start, so that the sound release is its fix.
+    pub(super) is_first: bool,
+    pub(super) has_tables: bool,
 }
 
 /// What a run has shown so far.
@@ -87,26 +91,35 @@ impl BadRelease {
         match self.defect {
             Defect::ChangedApply => self.slots.len() > sound_voters,
             Defect::UnknownCommand => sound_voters == 0,
-            Defect::LostField | Defect::FailingMigration | Defect::CorruptMemory => false,
+            Defect::LostField
+            | Defect::FailingMigration
+            | Defect::CorruptMemory
+            | Defect::Panics
+            | Defect::PanicsByChance => false,
         }
     }
 }
 
 pub(super) async fn play(run: Arc<Run>, plan: Plan) {
-    for name in [CONFIRMED, REFUSED, ADOPTED, RETURNED, SWITCHED] {
+    for name in [CONFIRMED, REFUSED, ADOPTED, RETURNED, SWITCHED, bank::PANICKED] {
         run.add_named(name, 0);
     }
     run.note(|| format!("{plan:?}"));
-    let defect = plan.bad_release.as_ref().map(|bad| bad.defect);
+    let bad = plan.bad_release.clone().expect("this workload draws one");
+    let has_panicked = brittle::prepare(bad.defect == Defect::PanicsByChance);
     let launch = move |builder, release, _, _| {
-        Box::pin(till::start(builder, defect.filter(|_| release == Release::Second))) as _
+        Box::pin(till::start(builder, bad.clone(), release == Release::Second)) as _
     };
     let world = World::start(&run, plan, Box::new(launch));
+    if bad_release(&world).is_first {
+        world.hosts.iter().for_each(|host| lock(&host.state).release = Release::Second);
+    }
     world.within_patience("the cluster has not formed", make_a_past(&world)).await;
 
     let is_over = Arc::new(Flag::default());
     world.start_faults();
     run.spawn(roll_out(world.clone()));
+    run.spawn(ambush_panics(world.clone(), has_panicked));
     let clients = [(); 2].map(|()| run.spawn(bank::client(world.clone())));
     let auditor = run.spawn(audit_until(world.clone(), is_over.clone()));
     sleep(world.plan.duration).await;
@@ -162,7 +175,7 @@ async fn roll_out(world: Arc<World>) {
 
     while world.run.during_faults(rng.exponential(INTERVAL)).await {
         // A release that can prevail is rolled back with more care.
-        let is_undone = !bad.can_prevail(&world.plan) && rng.chance(0.15);
+        let is_undone = !bad.can_prevail(&world.plan) && rng.chance(if bad.is_first { 0.3 } else { 0.15 });
         let slot = rng.pick(&bad.slots);
         rollout::install(&world, slot, if is_undone { Release::First } else { Release::Second }, &mut rng);
 
@@ -173,6 +186,14 @@ async fn roll_out(world: Arc<World>) {
             world.run.note(|| format!("the state of slot {slot} is corrupted"));
             running.process.ended.unless(till_of(&running).corrupt(world.run.now())).await;
         }
+    }
+}
+
+/// Crashes hosts while a panic is being undone or decided.
+async fn ambush_panics(world: Arc<World>, has_panicked: Arc<Notify>) {
+    let mut rng = world.run.rng(Purpose::Faults);
+    while world.run.calm.unless(has_panicked.notified()).await.is_some() {
+        operator::ambush(&world, rng.index(world.hosts.len()));
     }
 }
 
@@ -286,7 +307,8 @@ pub(super) fn explains(world: &World, slot: usize, release: Release, error: &Err
     }
 
     // A faulty node may also be outvoted by sound ones that have adopted its earlier state.
-    let is_harmless = matches!(bad.defect, Defect::UnknownCommand | Defect::FailingMigration);
+    let is_harmless = matches!(bad.defect, Defect::UnknownCommand | Defect::FailingMigration)
+        || (bad.defect.panics() && !matches!(error, Error::Stopped(Stopped::Incompatible { .. })));
     if release == Release::Second && !is_harmless {
         world.run.add_named(REFUSED, 1);
         return true;
@@ -319,6 +341,9 @@ async fn audit_until(world: Arc<World>, is_over: Arc<Flag>) {
 async fn audit(world: &World, running: &Running) -> Option<Vec<u64>> {
     let till = till_of(running);
     let credits = till.credits().await?;
+    if bad_release(world).defect.panics() && credits.iter().any(|credit| *credit != CREDIT) {
+        world.run.fail("panic", format!("{} shows a step that was not undone: {credits:?}", running.key));
+    }
 
     // The state may be corrupted or replaced meanwhile.
     let is_confirmed = till.is_confirmed().await && till.credits().await?.starts_with(&credits);

@@ -2,10 +2,14 @@
 
 use std::{cell::Cell, mem::take, panic::resume_unwind};
 
-use quorate::{App, Builder, Error, Node};
+use quorate::{App, Builder, Error, Node, Replicate, Typed};
 use serde::{Deserialize, Serialize};
 
-use super::node::{AnyNode, Call};
+use super::{
+    brittle,
+    node::{AnyNode, Call},
+    rollback::BadRelease,
+};
 
 /// What the sound release credits for a deposit.
 pub(super) const CREDIT: u64 = 100;
@@ -23,16 +27,28 @@ pub(super) enum Defect {
     FailingMigration,
     /// It overwrites credits in memory.
     CorruptMemory,
+    /// It panics halfway through some deposits and timers.
+    Panics,
+    /// The same, but not on every replica or in every replay. Only one host gets it.
+    PanicsByChance,
 }
 
 impl Defect {
-    pub(super) const ALL: [Self; 5] = [
+    pub(super) const ALL: [Self; 8] = [
         Self::ChangedApply,
         Self::LostField,
         Self::UnknownCommand,
         Self::FailingMigration,
         Self::CorruptMemory,
+        Self::Panics,
+        Self::Panics,
+        Self::PanicsByChance,
     ];
+
+    /// Returns whether the run uses the [brittle] till.
+    pub(super) const fn panics(self) -> bool {
+        matches!(self, Self::Panics | Self::PanicsByChance)
+    }
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -117,10 +133,14 @@ impl App for Generous {
 }
 
 /// What the releases have in common.
-trait Books: App<Command: Send, Reply = usize> {
+pub(super) trait Books: Typed + Replicate<Command: Send, Reply: Send> {
     fn payment(number: u64) -> Self::Command;
-    fn deposits(&self) -> &[u64];
-    fn credits(&self) -> &[Cell<u64>];
+    fn position(reply: Self::Reply) -> usize;
+    fn deposits(state: &Self::State) -> Vec<u64>;
+    fn credits(state: &Self::State) -> Vec<u64>;
+
+    /// Overwrites one credit with `value`, if the state allows that.
+    fn corrupt(_state: &Self::State, _value: u64) {}
 }
 
 impl<const AMOUNT: u64, const VERSION: u32> Books for Till<AMOUNT, VERSION> {
@@ -128,12 +148,21 @@ impl<const AMOUNT: u64, const VERSION: u32> Books for Till<AMOUNT, VERSION> {
         Payment::Deposit(number)
     }
 
-    fn deposits(&self) -> &[u64] {
-        &self.deposits
+    fn position(reply: usize) -> usize {
+        reply
     }
 
-    fn credits(&self) -> &[Cell<u64>] {
-        &self.credits
+    fn deposits(state: &Self) -> Vec<u64> {
+        state.deposits.clone()
+    }
+
+    fn credits(state: &Self) -> Vec<u64> {
+        state.credits.iter().map(Cell::get).collect()
+    }
+
+    fn corrupt(state: &Self, value: u64) {
+        let position = value.checked_rem(state.credits.len() as u64);
+        position.inspect(|position| state.credits[*position as usize].set(value));
     }
 }
 
@@ -142,12 +171,16 @@ impl Books for Forgetful {
         Payment::Deposit(number)
     }
 
-    fn deposits(&self) -> &[u64] {
-        &self.deposits
+    fn position(reply: usize) -> usize {
+        reply
     }
 
-    fn credits(&self) -> &[Cell<u64>] {
-        &[]
+    fn deposits(state: &Self) -> Vec<u64> {
+        state.deposits.clone()
+    }
+
+    fn credits(_: &Self) -> Vec<u64> {
+        Vec::new()
     }
 }
 
@@ -160,12 +193,16 @@ impl Books for Generous {
         }
     }
 
-    fn deposits(&self) -> &[u64] {
-        self.0.deposits()
+    fn position(reply: usize) -> usize {
+        reply
     }
 
-    fn credits(&self) -> &[Cell<u64>] {
-        self.0.credits()
+    fn deposits(state: &Self) -> Vec<u64> {
+        Sound::deposits(&state.0)
+    }
+
+    fn credits(state: &Self) -> Vec<u64> {
+        Sound::credits(&state.0)
     }
 }
 
@@ -182,15 +219,15 @@ pub(super) trait TillNode: Sync {
 
 impl<S: Books> TillNode for Node<S> {
     fn deposit(&self, number: u64) -> Call<'_, Result<usize, Error>> {
-        Box::pin(self.propose(S::payment(number)))
+        Box::pin(async move { self.propose(S::payment(number)).await.map(S::position) })
     }
 
     fn deposits(&self) -> Call<'_, Result<Vec<u64>, Error>> {
-        Box::pin(self.read(|books| books.deposits().to_vec()))
+        Box::pin(self.read(S::deposits))
     }
 
     fn credits(&self) -> Call<'_, Option<Vec<u64>>> {
-        Box::pin(async { self.read(|books| books.credits().iter().map(Cell::get).collect()).await.ok() })
+        Box::pin(async { self.read(S::credits).await.ok() })
     }
 
     fn is_confirmed(&self) -> Call<'_, bool> {
@@ -201,31 +238,34 @@ impl<S: Books> TillNode for Node<S> {
     }
 
     fn corrupt(&self, value: u64) -> Call<'_, ()> {
-        let overwrite = move |books: &S| {
-            let position = value.checked_rem(books.credits().len() as u64);
-            position.inspect(|position| books.credits()[*position as usize].set(value));
-        };
-        Box::pin(async move { drop(self.read_stale(overwrite).await) })
+        Box::pin(async move { drop(self.read_stale(move |state| S::corrupt(state, value)).await) })
     }
 }
 
-/// Starts the release that has `defect`, or the sound one.
-pub(super) async fn start(builder: Builder, defect: Option<Defect>) -> Result<AnyNode, Error> {
-    match defect {
-        None | Some(Defect::CorruptMemory) => builder.start(Sound::default()).await.map(AnyNode::new),
-        Some(Defect::ChangedApply) => builder.start(Stingy::default()).await.map(AnyNode::new),
-        Some(Defect::LostField) => builder.start(Forgetful::default()).await.map(AnyNode::new),
-        Some(Defect::UnknownCommand) => builder.start(Generous::default()).await.map(AnyNode::new),
-        Some(Defect::FailingMigration) => builder.start(Migrating::default()).await.map(AnyNode::new),
+/// Starts the faulty release, or the sound one.
+pub(super) async fn start(builder: Builder, bad: BadRelease, is_faulty: bool) -> Result<AnyNode, Error> {
+    match bad.defect {
+        Defect::Panics | Defect::PanicsByChance => brittle::start(builder, bad.has_tables, is_faulty).await,
+        Defect::ChangedApply if is_faulty => builder.start(Stingy::default()).await.map(AnyNode::new),
+        Defect::LostField if is_faulty => builder.start(Forgetful::default()).await.map(AnyNode::new),
+        Defect::UnknownCommand if is_faulty => builder.start(Generous::default()).await.map(AnyNode::new),
+        Defect::FailingMigration if is_faulty => builder.start(Migrating::default()).await.map(AnyNode::new),
+        _ => builder.start(Sound::default()).await.map(AnyNode::new),
     }
 }
 
 /// Returns `None` if the node runs another application.
 pub(super) fn of(node: &AnyNode) -> Option<&dyn TillNode> {
-    fn with<S: Books>(node: &AnyNode) -> Option<&dyn TillNode> {
-        node.is::<S>().then(|| node.typed::<S>() as &dyn TillNode)
-    }
+    let releases = [
+        till_with::<Sound>,
+        till_with::<Stingy>,
+        till_with::<Forgetful>,
+        till_with::<Generous>,
+        till_with::<Migrating>,
+    ];
+    releases.into_iter().find_map(|with| with(node)).or_else(|| brittle::of(node))
+}
 
-    let releases = [with::<Sound>, with::<Stingy>, with::<Forgetful>, with::<Generous>, with::<Migrating>];
-    releases.into_iter().find_map(|with| with(node))
+pub(super) fn till_with<S: Books>(node: &AnyNode) -> Option<&dyn TillNode> {
+    node.is::<S>().then(|| node.typed::<S>() as &dyn TillNode)
 }

@@ -1,0 +1,210 @@
+//! The till of the `rollback` workload for the defects that panic. It uses timers, and runs in memory or on tables.
+
+use std::{cell::RefCell, panic::resume_unwind, sync::Arc, time::Duration};
+
+use quorate::{
+    Builder, Error, Replicate,
+    service::{Context, Service},
+    tables::{Table, TableService, Tables, Tx, View},
+};
+use serde::{Deserialize, Serialize};
+use tokio::{sync::Notify, time::Instant};
+
+use super::{
+    node::AnyNode,
+    till::{Books, CREDIT, TillNode, till_with},
+};
+
+/// What a step leaves in the credits if it panics and is not undone.
+const HALF_DONE: u64 = 1;
+
+const RECOUNT_AFTER: Duration = Duration::from_millis(300);
+
+/// When the faulty release panics, in the current run.
+struct Jams {
+    /// If this is set, the time since then decides instead of the command. It differs between replicas and replays, but
+    /// not between two runs of a seed.
+    origin: Option<Instant>,
+    has_panicked: Arc<Notify>,
+}
+
+thread_local! {
+    static JAMS: RefCell<Option<Jams>> = const { RefCell::new(None) };
+}
+
+/// Prepares a run. Returns what is notified at each panic.
+pub(super) fn prepare(is_by_chance: bool) -> Arc<Notify> {
+    let has_panicked = Arc::new(Notify::new());
+    JAMS.set(Some(Jams { origin: is_by_chance.then(Instant::now), has_panicked: has_panicked.clone() }));
+    has_panicked
+}
+
+/// Panics for a third of all numbers, or of all moments.
+fn jam(number: u64) {
+    JAMS.with_borrow(|jams| {
+        let Jams { origin, has_panicked } = jams.as_ref().expect("the workload has prepared the run");
+        let draw = origin.map_or(number, |origin| origin.elapsed().as_millis() as u64);
+        if draw.is_multiple_of(3) {
+            has_panicked.notify_one();
+            // Unlike `panic!`, this prints nothing.
+            resume_unwind(Box::new("the till has jammed"));
+        }
+    });
+}
+
+#[derive(Serialize, Deserialize)]
+enum Payment {
+    Deposit(u64),
+    /// A timer that writes the last credit again.
+    Recount(u64),
+}
+
+/// What a step changes, in either kind of state.
+trait Drawer {
+    /// Adds a deposit without a credit.
+    fn add(&mut self, number: u64);
+    /// Returns the position of that credit.
+    fn set_last_credit(&mut self, credit: u64) -> usize;
+}
+
+fn apply<S>(drawer: &mut dyn Drawer, payment: &Payment, is_faulty: bool, cx: &mut Context<S>) -> usize
+where
+    S: Replicate<Command = Payment>,
+{
+    let number = match *payment {
+        Payment::Deposit(number) => {
+            drawer.add(number);
+            let recount = Payment::Recount(cx.random() % 1000);
+            if number.is_multiple_of(2) {
+                cx.schedule(RECOUNT_AFTER, recount);
+            }
+            number
+        }
+        Payment::Recount(number) => number,
+    };
+
+    drawer.set_last_credit(HALF_DONE);
+    if is_faulty {
+        jam(number);
+    }
+    drawer.set_last_credit(CREDIT)
+}
+
+// ---- in memory ----
+
+/// The deposits with their credits.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct InMemory<const IS_FAULTY: bool>(Vec<(u64, u64)>);
+
+impl Drawer for Vec<(u64, u64)> {
+    fn add(&mut self, number: u64) {
+        self.push((number, 0));
+    }
+
+    fn set_last_credit(&mut self, credit: u64) -> usize {
+        let position = self.len() - 1;
+        self[position].1 = credit;
+        position
+    }
+}
+
+impl<const IS_FAULTY: bool> Service for InMemory<IS_FAULTY> {
+    type Command = Payment;
+    type Reply = usize;
+    type Event = ();
+
+    fn apply(&mut self, payment: Payment, cx: &mut Context<Self>) -> usize {
+        apply(&mut self.0, &payment, IS_FAULTY, cx)
+    }
+}
+
+impl<const IS_FAULTY: bool> Books for InMemory<IS_FAULTY> {
+    fn payment(number: u64) -> Payment {
+        Payment::Deposit(number)
+    }
+
+    fn position(reply: usize) -> usize {
+        reply
+    }
+
+    fn deposits(state: &Self) -> Vec<u64> {
+        state.0.iter().map(|(number, _)| *number).collect()
+    }
+
+    fn credits(state: &Self) -> Vec<u64> {
+        state.0.iter().map(|(_, credit)| *credit).collect()
+    }
+}
+
+// ---- on tables ----
+
+const DEPOSITS: Table<u64, u64> = Table::new("deposits");
+const CREDITS: Table<u64, u64> = Table::new("credits");
+const COUNT: Table<(), u64> = Table::new("count");
+
+struct OnTables<const IS_FAULTY: bool>;
+
+impl Drawer for Tx {
+    fn add(&mut self, number: u64) {
+        let position = self.get(COUNT, ()).unwrap_or(0);
+        self.insert(DEPOSITS, position, number);
+        self.insert(COUNT, (), position + 1);
+    }
+
+    fn set_last_credit(&mut self, credit: u64) -> usize {
+        let position = self.get(COUNT, ()).unwrap_or(0) - 1;
+        self.insert(CREDITS, position, credit);
+        position as usize
+    }
+}
+
+impl<const IS_FAULTY: bool> TableService for OnTables<IS_FAULTY> {
+    type Command = Payment;
+    type Reply = usize;
+    type Error = ();
+    type Event = ();
+
+    fn apply(tx: &mut Tx, payment: Payment, cx: &mut Context<Tables<Self>>) -> Result<usize, ()> {
+        Ok(apply(tx, &payment, IS_FAULTY, cx))
+    }
+}
+
+impl<const IS_FAULTY: bool> Books for Tables<OnTables<IS_FAULTY>> {
+    fn payment(number: u64) -> Payment {
+        Payment::Deposit(number)
+    }
+
+    fn position(reply: Result<usize, ()>) -> usize {
+        reply.expect("a deposit returns no error")
+    }
+
+    fn deposits(view: &View) -> Vec<u64> {
+        view.iter(DEPOSITS).map(|(_, number)| number).collect()
+    }
+
+    fn credits(view: &View) -> Vec<u64> {
+        view.iter(CREDITS).map(|(_, credit)| credit).collect()
+    }
+}
+
+// ---- nodes ----
+
+pub(super) async fn start(builder: Builder, has_tables: bool, is_faulty: bool) -> Result<AnyNode, Error> {
+    match (has_tables, is_faulty) {
+        (false, false) => builder.start(InMemory::<false>::default()).await.map(AnyNode::new),
+        (false, true) => builder.start(InMemory::<true>::default()).await.map(AnyNode::new),
+        (true, false) => builder.start_tables::<OnTables<false>>().await.map(AnyNode::new),
+        (true, true) => builder.start_tables::<OnTables<true>>().await.map(AnyNode::new),
+    }
+}
+
+/// Returns `None` if the node runs another application.
+pub(super) fn of(node: &AnyNode) -> Option<&dyn TillNode> {
+    let releases = [
+        till_with::<InMemory<false>>,
+        till_with::<InMemory<true>>,
+        till_with::<Tables<OnTables<false>>>,
+        till_with::<Tables<OnTables<true>>>,
+    ];
+    releases.into_iter().find_map(|with| with(node))
+}
