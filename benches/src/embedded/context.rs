@@ -79,7 +79,7 @@ pub(super) fn run(args: &Args, dir: &Path) -> Result<()> {
     let mut contenders = vec![Contender::start("App", Api::Baseline, dir)?];
     for (name, timers) in [("Service, 1,000 timers", 1000), ("Service, 1,000,000 timers", 1_000_000)] {
         let mut contender = Contender::start(name, Api::Service, dir)?;
-        one::<()>(&mut contender.parts, contender.leader, Step::Fill { timers })?;
+        one::<()>(&mut contender.parts, contender.leader, Step::Fill { items: timers })?;
         contenders.push(contender);
     }
     race(args, contenders)

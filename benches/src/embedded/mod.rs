@@ -5,6 +5,7 @@ mod context;
 mod machine;
 mod node;
 mod overhead;
+mod panics;
 
 use std::{net::SocketAddr, path::Path, time::Duration};
 
@@ -44,6 +45,9 @@ struct Args {
     /// Compare a service that uses its context with a plain `App`, and a million pending timers with a thousand
     #[arg(long, conflicts_with_all = ["json", "overhead"])]
     context: bool,
+    /// Measure the rate with ten panics a second, and the pause after a panic in a large state
+    #[arg(long, conflicts_with_all = ["json", "overhead", "context"])]
+    panics: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -69,6 +73,8 @@ enum Api {
     App,
     Baseline,
     Service,
+    Rows,
+    Tables,
 }
 
 /// What it is to do. Each is answered with a line.
@@ -77,9 +83,19 @@ enum Step {
     /// Answered with whether this node leads.
     Leads,
     /// Answered with [`Load`].
-    Load { what: What, clients: u32, seconds: f64 },
-    /// Schedules timers, in a service.
-    Fill { timers: u32 },
+    Load {
+        what: What,
+        clients: u32,
+        seconds: f64,
+        panics_per_second: u32,
+    },
+    /// Schedules timers in a service, or adds rows.
+    Fill {
+        items: u32,
+    },
+    Snapshot,
+    /// Proposes a command that panics. Answered with the time until its error, in ms.
+    Panic,
     /// Answered with [`Used`].
     Used,
 }
@@ -142,6 +158,9 @@ pub fn main() -> Result<()> {
     if args.context {
         return context::run(&args, dir);
     }
+    if args.panics {
+        return panics::run(&args, dir);
+    }
     let report = run(&args, dir)?;
     if args.json {
         println!("{}", serde_json::to_string_pretty(&report)?);
@@ -181,16 +200,25 @@ fn run(args: &Args, dir: &Path) -> Result<Report> {
     let (mut parts, leader) = start_cluster(dir, Api::Runtime)?;
     let size = args.size;
     let command = What::Command { size };
-    let alone = Step::Load { what: command, clients: 1, seconds: ALONE.as_secs_f64() };
+    let alone = Step::Load { what: command, clients: 1, seconds: ALONE.as_secs_f64(), panics_per_second: 0 };
     let alone: Load = one(&mut parts, leader, alone)?;
 
     let used = |parts: &mut [Part]| -> Result<Vec<Used>> { all(parts, Step::Used) };
     let before: f64 = used(&mut parts)?.iter().map(|used| used.cpu_seconds).sum();
-    let busy = Step::Load { what: command, clients: args.clients, seconds: args.seconds as f64 };
+    let busy = Step::Load {
+        what: command,
+        clients: args.clients,
+        seconds: args.seconds as f64,
+        panics_per_second: 0,
+    };
     let busy: Load = one(&mut parts, leader, busy)?;
     let after = used(&mut parts)?;
     let mut read = |what| {
-        one(&mut parts, leader, Step::Load { what, clients: args.clients, seconds: READS.as_secs_f64() })
+        one(
+            &mut parts,
+            leader,
+            Step::Load { what, clients: args.clients, seconds: READS.as_secs_f64(), panics_per_second: 0 },
+        )
     };
     let reads = [read(What::LinearizableRead)?, read(What::LeaseRead)?, read(What::StaleRead)?];
     let cpu = after.iter().map(|used| used.cpu_seconds).sum::<f64>() - before;

@@ -1,6 +1,7 @@
 //! One of the three processes.
 
 use std::{
+    future::pending,
     io::BufRead as _,
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
@@ -9,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
-use quorate::service::Service;
+use quorate::tables::Tables;
 use quorate_core::{GroupId, Membership, NodeId, RoleKind};
 use quorate_runtime_tokio::{self as runtime, Consistency, NodeStatus};
 use quorate_storage_redb::{Identity, RedbStore};
@@ -20,6 +21,7 @@ use super::{
     Api, CLUSTER, Load, Place, Step, Used, What,
     context::{Baseline, Command, Watchdog},
     machine::Count,
+    panics::{self, OnTables, Rows},
 };
 use crate::part;
 
@@ -29,6 +31,8 @@ enum Node {
     App(quorate::Node<Count>),
     Baseline(quorate::Node<Baseline>),
     Service(quorate::Node<Watchdog>),
+    Rows(quorate::Node<Rows>),
+    Tables(quorate::Node<Tables<OnTables>>),
 }
 
 impl Node {
@@ -38,8 +42,37 @@ impl Node {
             Self::App(node) => node.propose(command).await?,
             Self::Baseline(node) => node.propose(Command::Feed(command)).await?,
             Self::Service(node) => node.propose(Command::Feed(command)).await?,
+            Self::Rows(_) | Self::Tables(_) => self.change_rows(panics::Command::Write(command)).await?,
         }
         Ok(())
+    }
+
+    async fn change_rows(&self, command: panics::Command) -> quorate::Result<()> {
+        match self {
+            Self::Rows(node) => node.propose(command).await,
+            Self::Tables(node) => node.propose(command).await.map(drop),
+            _ => Err(quorate::Error::Refused("this application has no rows".into())),
+        }
+    }
+
+    async fn panic(&self) -> Result<()> {
+        let result = self.change_rows(panics::Command::Poison).await;
+        ensure!(matches!(result, Err(quorate::Error::Panicked { .. })), "a panic gives {result:?}");
+        Ok(())
+    }
+
+    /// Causes this many panics a second. Returns only after an error.
+    async fn keep_panicking(&self, per_second: u32) -> Result<()> {
+        let Some(pause) = Duration::from_secs(1).checked_div(per_second) else { return pending().await };
+        let mut panics = JoinSet::new();
+        loop {
+            let node = self.clone();
+            panics.spawn(async move { node.panic().await });
+            tokio::time::sleep(pause).await;
+            while let Some(ended) = panics.try_join_next() {
+                ended??;
+            }
+        }
     }
 
     async fn read(&self, consistency: Consistency) -> Result<u64> {
@@ -48,7 +81,7 @@ impl Node {
             Self::App(node) => {
                 node.raft().read_with(consistency, |replica| replica.machine().app().0).await?
             }
-            Self::Baseline(_) | Self::Service(_) => bail!("only commands are measured with --context"),
+            _ => bail!("only commands are measured for this application"),
         })
     }
 
@@ -58,6 +91,8 @@ impl Node {
             Self::App(node) => node.raft().status().await?,
             Self::Baseline(node) => node.raft().status().await?,
             Self::Service(node) => node.raft().status().await?,
+            Self::Rows(node) => node.raft().status().await?,
+            Self::Tables(node) => node.raft().status().await?,
         })
     }
 
@@ -67,6 +102,8 @@ impl Node {
             Self::App(node) => node.shutdown().await,
             Self::Baseline(node) => node.shutdown().await,
             Self::Service(node) => node.shutdown().await,
+            Self::Rows(node) => node.shutdown().await,
+            Self::Tables(node) => node.shutdown().await,
         }
     }
 }
@@ -79,9 +116,11 @@ pub(super) fn run(place: &Place) -> Result<()> {
 async fn serve(place: &Place) -> Result<()> {
     let node = match place.api {
         Api::Runtime => Node::Runtime(start_runtime(place).await?),
-        Api::App => Node::App(start_app(place, Count(0)).await?),
-        Api::Baseline => Node::Baseline(start_app(place, Baseline::default()).await?),
-        Api::Service => Node::Service(start_app(place, Watchdog::default()).await?),
+        Api::App => Node::App(builder(place)?.start(Count(0)).await?),
+        Api::Baseline => Node::Baseline(builder(place)?.start(Baseline::default()).await?),
+        Api::Service => Node::Service(builder(place)?.start(Watchdog::default()).await?),
+        Api::Rows => Node::Rows(builder(place)?.start(Rows::default()).await?),
+        Api::Tables => Node::Tables(builder(place)?.start_tables().await?),
     };
     for line in std::io::stdin().lock().lines() {
         let answer = match serde_json::from_str(&line?)? {
@@ -90,16 +129,29 @@ async fn serve(place: &Place) -> Result<()> {
                 node.propose("first".into()).await?;
                 serde_json::to_string(&(node.status().await?.raft.role == RoleKind::Leader))?
             }
-            Step::Load { what, clients, seconds } => {
-                let length = Duration::from_secs_f64(seconds);
-                serde_json::to_string(&load(&node, what, clients, length).await?)?
-            }
-            Step::Fill { timers } => {
-                let Node::Service(service) = &node else { bail!("only a service has timers") };
-                for _ in 0..timers / 1000 {
-                    service.propose(Command::Fill(1000)).await?;
+            Step::Load { what, clients, seconds, panics_per_second } => tokio::select! {
+                load = load(&node, what, clients, Duration::from_secs_f64(seconds)) => serde_json::to_string(&load?)?,
+                Err(error) = node.keep_panicking(panics_per_second) => return Err(error),
+            },
+            Step::Fill { items } => {
+                for _ in 0..items / 1000 {
+                    match &node {
+                        Node::Service(service) => service.propose(Command::Fill(1000)).await?,
+                        _ => node.change_rows(panics::Command::Fill(1000)).await?,
+                    }
                 }
                 serde_json::to_string(&())?
+            }
+            Step::Snapshot => {
+                let Node::Rows(rows) = &node else { bail!("only rows in memory need a snapshot") };
+                rows.read(|_| ()).await?;
+                rows.raft().snapshot().await?;
+                serde_json::to_string(&())?
+            }
+            Step::Panic => {
+                let began = Instant::now();
+                node.panic().await?;
+                serde_json::to_string(&(began.elapsed().as_secs_f64() * 1000.0))?
             }
             Step::Used => {
                 serde_json::to_string(&Used { cpu_seconds: part::cpu()?, rss_mib: part::resident_mib()? })?
@@ -111,7 +163,7 @@ async fn serve(place: &Place) -> Result<()> {
     Ok(())
 }
 
-async fn start_app<S: Service>(place: &Place, state: S) -> Result<quorate::Node<S>> {
+fn builder(place: &Place) -> Result<quorate::Builder> {
     let (_, own) =
         place.peers.iter().find(|(peer, _)| *peer == place.id).context("the node is not listed")?;
     let builder = quorate::builder(place.dir.join("store"))
@@ -119,7 +171,7 @@ async fn start_app<S: Service>(place: &Place, state: S) -> Result<quorate::Node<
         .peers(place.peers.iter().map(|(_, address)| address.to_string()))
         .secret(&place.secret)
         .config(|config| config.lease_reads = true);
-    Ok(builder.start(state).await?)
+    Ok(builder)
 }
 
 async fn start_runtime(place: &Place) -> Result<runtime::Node<Count>> {

@@ -15,13 +15,14 @@ pub(super) struct Contender {
     name: &'static str,
     pub(super) parts: Vec<Part>,
     pub(super) leader: usize,
+    pub(super) panics_per_second: u32,
     rates: Vec<f64>,
 }
 
 impl Contender {
     pub(super) fn start(name: &'static str, api: Api, dir: &Path) -> Result<Self> {
         let (parts, leader) = start_cluster(&dir.join(name), api)?;
-        Ok(Self { name, parts, leader, rates: Vec::new() })
+        Ok(Self { name, parts, leader, panics_per_second: 0, rates: Vec::new() })
     }
 }
 
@@ -38,8 +39,10 @@ pub(super) fn race(args: &Args, mut contenders: Vec<Contender>) -> Result<()> {
     }
     let (what, seconds) = (What::Command { size: args.size }, args.seconds as f64 / f64::from(ROUNDS));
     for _ in 0..ROUNDS {
-        for Contender { parts, leader, rates, .. } in &mut contenders {
-            let load: Load = one(parts, *leader, Step::Load { what, clients: args.clients, seconds })?;
+        for Contender { parts, leader, rates, panics_per_second, .. } in &mut contenders {
+            let step =
+                Step::Load { what, clients: args.clients, seconds, panics_per_second: *panics_per_second };
+            let load: Load = one(parts, *leader, step)?;
             anyhow::ensure!(load.failed == 0, "{} proposals failed", load.failed);
             rates.push(load.per_second);
         }
