@@ -200,12 +200,12 @@ pub enum Stopped {
         why: String,
     },
     /// A step has panicked and left the state in memory half changed, and the node could not rebuild it.
-    #[error("a step at index {index} has failed, and could not be undone: {why}. Start the node again")]
+    #[error("a step at index {index} has failed, and could not be undone: {why}")]
     #[non_exhaustive]
     NotUndone {
         /// The step's log entry.
         index: Index,
-        /// Why the rebuild has failed.
+        /// Why the rebuild has failed, and what to do.
         why: String,
     },
     /// The directory, the backup or the cluster belongs to another application. The node has changed nothing.

@@ -4,10 +4,12 @@
 //! | --- | --- |
 //! | `start` | One call for each kind of state. Only this module knows the application's types |
 //! | `plan` | Checks the settings, derives those of the layers below, and opens the port and the directory |
+//! | `skips` | Reads the steps that the operator skips |
 //! | `hooks` | What the simulator and a test cluster replace |
 
 mod hooks;
 mod plan;
+mod skips;
 mod start;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};

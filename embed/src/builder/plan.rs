@@ -1,23 +1,19 @@
 //! The part of a start that is the same for every state: checks a builder's settings, derives those of the layers
 //! below, and opens the port and the directory.
 
-use std::{collections::BTreeSet, env, path::Path, sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use quorate_runtime_tokio::SnapshotLimits;
-use tracing::error;
 
-use super::Builder;
+use super::{Builder, skips::Skips};
 use crate::{
     cluster::{RaftBuilder, Settings, Start, address::Address, system},
-    env::{
-        BoxedFuture, Environment, build,
-        replay_note::{Place, ReplayNote},
-    },
+    env::{BoxedFuture, Environment, build},
     error::{Error, Result},
-    format::{envelope, printable},
+    format::envelope,
     members::control::RegistryType,
     node::{CheckPolicy, Guard, Limits, Options, entry_overhead},
-    problem::{Problem, ProblemKind, record_panic_locations},
+    problem::record_panic_locations,
     replica::{Checks, PROTOCOL, Release},
     state::{Kind, Monitor},
 };
@@ -41,9 +37,6 @@ const MIN_UNCONFIRMED: u64 = 16 << 20;
 /// A node that has stopped waits this many ticks for a call of its state machine to return.
 const ABANDON_TICKS: u32 = 5;
 
-/// Lists the steps to skip, so that an operator needs no new build.
-const SKIP_VARIABLE: &str = "QUORATE_SKIP";
-
 /// The checked settings of a [`Node`](crate::Node). They serve for each attempt to start it.
 pub(super) struct Plan {
     builder: Builder,
@@ -51,8 +44,7 @@ pub(super) struct Plan {
     /// The version that the member list shows for this release.
     version: u32,
     snapshot_speedup: u32,
-    /// What the operator has said to skip.
-    skips: BTreeSet<Place>,
+    skips: Skips,
 }
 
 impl Plan {
@@ -92,7 +84,7 @@ impl Plan {
 
             // A simulation must not depend on its process.
             let is_real = builder.hooks.environment.is_none();
-            let skips = if is_real { read_skips().map_err(Error::Config)? } else { BTreeSet::new() };
+            let skips = if is_real { Skips::from_env().map_err(Error::Config)? } else { Skips::default() };
             let executable = if is_real && kind.is_typed() { build::checksum().await } else { 0 };
             record_panic_locations();
 
@@ -135,26 +127,11 @@ impl Plan {
         Checks { compares, enforces: stops, adopts, max_unconfirmed, stops_at_panic, build }
     }
 
-    /// Tells a new replica's monitor what to skip, and reports a step during which the previous run has ended.
+    /// Prepares a new replica's monitor for steps that fail. `dir` is the node's directory, if it has a real one.
     pub(super) fn watch_steps(&self, monitor: &Monitor, dir: Option<&Path>) {
-        monitor.failures.configure(self.options.policy.build, &self.skips);
-
-        let opened = dir.filter(|_| self.options.kind.is_typed()).map(ReplayNote::open);
-        let Some(Ok((note, last))) = opened else { return };
-        monitor.failures.note.get_or_init(|| note);
-        monitor.failures.is_noting.set(true);
-
-        if let Some(place) = last {
-            let what = format!(
-                "the node's previous run ended while it was applying the step at index {place} again"
-            );
-            let advice = format!(
-                "If that step aborts or hangs on every node, start them with a corrected release, or with \
-                 `{SKIP_VARIABLE}={place}`"
-            );
-            let problem = Problem::new(ProblemKind::Crashed, what, advice);
-            error!("{problem}");
-            monitor.problems.set("replay", problem);
+        monitor.failures.set_build(self.options.policy.build);
+        if let Some(dir) = dir.filter(|_| self.options.kind.is_typed()) {
+            self.skips.install(monitor, dir);
         }
     }
 
@@ -180,20 +157,6 @@ impl Plan {
 /// Returns a number that tells builds apart, and is none of the constants of a [`Failure`](crate::confirm::Failure).
 fn build_of(executable: u32, type_name: &str) -> u64 {
     (u64::from(executable) << 32 | u64::from(crc32c::crc32c(type_name.as_bytes()))).max(2)
-}
-
-fn read_skips() -> Result<BTreeSet<Place>, String> {
-    let text = env::var_os(SKIP_VARIABLE).unwrap_or_default().to_string_lossy().into_owned();
-    let parse = |place: &str| {
-        place.parse().map_err(|_| {
-            format!(
-                "{SKIP_VARIABLE} has \"{}\", but must list what a node's log or status has named, such as 1234 or \
-                 1234.0, separated by commas",
-                printable(place)
-            )
-        })
-    };
-    text.split(',').filter(|place| !place.trim().is_empty()).map(parse).collect()
 }
 
 impl Builder {

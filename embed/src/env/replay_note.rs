@@ -1,20 +1,23 @@
-//! [`ReplayNote`]: a file that tells which step was running if the process dies in a replay (decision 53).
+//! [`ReplayNote`]: a file that tells at which steps the process has died or hung (decision 53).
 //!
-//! It holds a [`Place`] as text, padded with spaces. It is never synced, because it need not outlast the machine.
+//! It is text with one [`Place`] per line, padded to a fixed length. The first line is the step that is running in a
+//! replay, or blank. The others are the suspects. The file is never synced, because a replay would find them again.
 
 use std::{
+    collections::BTreeSet,
     fmt,
     fs::{File, OpenOptions},
-    io,
+    io::{self, Read as _},
     os::unix::fs::FileExt as _,
     path::Path,
     str::FromStr,
+    sync::{Mutex, PoisonError},
 };
 
 const FILE: &str = "quorate.applying";
 
-/// Enough for any [`Place`].
-const BYTES: usize = 32;
+/// Enough for any [`Place`] and a line break.
+const LINE_BYTES: usize = 32;
 
 /// The commands of a log entry, written `INDEX`, or one of its steps, written `INDEX.POSITION`. Only timers are noted
 /// one by one.
@@ -43,25 +46,49 @@ impl FromStr for Place {
 }
 
 #[derive(Debug)]
-pub(crate) struct ReplayNote(File);
+pub(crate) struct ReplayNote {
+    file: File,
+    /// The steps at which this node has died or hung. Only these can be skipped.
+    suspects: Mutex<BTreeSet<Place>>,
+}
 
 impl ReplayNote {
-    /// Opens and clears the note in `dir`. Also returns what was running when the previous run ended.
+    /// Opens the note in `dir`. Also returns what was running when the previous run ended, which becomes a suspect.
     pub(crate) fn open(dir: &Path) -> io::Result<(Self, Option<Place>)> {
-        let file =
+        let mut file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(dir.join(FILE))?;
+        let mut text = Vec::new();
+        file.read_to_end(&mut text)?;
 
-        let mut text = [0; BYTES];
-        let length = file.read_at(&mut text, 0)?;
-        let last = String::from_utf8_lossy(&text[..length]).parse().ok();
+        let mut lines = text.chunks(LINE_BYTES).map(|line| String::from_utf8_lossy(line).parse().ok());
+        let last = lines.next().flatten();
+        let note = Self { file, suspects: Mutex::new(lines.flatten().collect()) };
 
-        let note = Self(file);
-        note.write(None);
+        last.inspect(|place| note.suspect(*place));
+        note.set_running(None);
         Ok((note, last))
     }
 
-    pub(crate) fn write(&self, place: Option<Place>) {
+    pub(crate) fn set_running(&self, place: Option<Place>) {
+        self.write_line(0, place);
+    }
+
+    pub(crate) fn suspect(&self, place: Place) {
+        let mut suspects = self.suspects.lock().unwrap_or_else(PoisonError::into_inner);
+        if suspects.insert(place) {
+            for (line, suspect) in (1..).zip(suspects.iter()) {
+                self.write_line(line, Some(*suspect));
+            }
+        }
+    }
+
+    pub(crate) fn suspects(&self) -> BTreeSet<Place> {
+        self.suspects.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn write_line(&self, line: usize, place: Option<Place>) {
         let text = place.map(|place| place.to_string()).unwrap_or_default();
-        let _only_a_hint = self.0.write_all_at(format!("{text:BYTES$}").as_bytes(), 0);
+        let padded = format!("{text:width$}\n", width = LINE_BYTES - 1);
+        let _only_a_hint = self.file.write_all_at(padded.as_bytes(), (line * LINE_BYTES) as u64);
     }
 }

@@ -102,9 +102,11 @@ impl NodeShared {
         if let Cause::Failure(step) | Cause::Verdict { step, .. } = departure.cause
             && !self.policy.adopts
         {
-            return Some(Stopped::Incompatible {
-                why: format!("{}. {ROLL_BACK}", self.explain_failure(step)),
-            });
+            let why = format!(
+                "{}, but the cluster has applied that step. Run the release that has, without `QUORATE_SKIP`. {ROLL_BACK}",
+                self.explain_failure(step)
+            );
+            return Some(Stopped::Incompatible { why });
         }
 
         let index = Index(departure.index);

@@ -27,6 +27,7 @@ impl NodeShared {
             self.is_stalled.set(true);
             let cope = async {
                 loop {
+                    self.monitor.failures.running().inspect(|place| self.monitor.failures.suspect(*place));
                     self.monitor.problems.set("stall", self.stall_problem(began));
                     self.hand_over_to_one_that_applies().await;
                     sleep(self.policy.tick).await;

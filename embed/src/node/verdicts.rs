@@ -196,7 +196,8 @@ impl NodeShared {
             failed_attempts += 1;
             warn!(node = %self.raft.id(), %error, "cannot undo a failed step");
             if failed_attempts == REBUILD_ATTEMPTS {
-                return self.stop_and_wait(Stopped::NotUndone { index, why: error }).await;
+                let why = format!("{error}. Start the node again");
+                return self.stop_and_wait(Stopped::NotUndone { index, why }).await;
             }
             sleep(self.policy.tick).await;
         }

@@ -38,6 +38,8 @@ pub enum ProblemKind {
     Stopped,
     /// The node's previous run ended while it applied an entry.
     Crashed,
+    /// `QUORATE_SKIP` is set, which is [needed for one start](crate::App#panics).
+    Skipping,
     /// A command, a timer or a read has been running for several election timeouts.
     Stalled,
     /// A step has failed on this node, and the members have not agreed on its outcome for an election timeout.

@@ -65,13 +65,19 @@ use crate::format::hash;
 /// [status](crate::Status::problems) name the command's variant and the panic's location.
 ///
 /// The fix needs no new version if it only changes what happens instead of the panic. It never applies a command that has
-/// failed. While only some nodes have the fix, their result counts, and the others fetch it.
+/// failed. Once one node has the fix, its result counts. At each such command, the other nodes stop serving until they have
+/// fetched its state, and they need it to be running for that. So give the fix to all nodes soon, and do not roll it back.
 ///
-/// An abort, a stack overflow or an endless loop cannot be caught. With `panic = "abort"`, neither can a panic.
+/// A state in memory is undone by applying the earlier commands again. They must not depend on anything that a panic can
+/// break, such as a mutex in a `static`.
 ///
-/// 1. If a step hangs, the status names it. If it has ended the process twice, the log of the next start does.
-/// 2. Start the nodes with the environment variable that the message gives, such as `QUORATE_SKIP=1234`. The commands of
-///    that log entry then fail without running, unless a member has applied them.
+/// That mistake stops the node, and so does an abort, a stack overflow, or a panic with `panic = "abort"`. An endless loop
+/// blocks it. To go on without a corrected release:
+///
+/// 1. Find the step. The node's error or status names it. If the process has ended twice, the log of the next start does.
+/// 2. Start the nodes with the environment variable exactly as the message gives it, such as `QUORATE_SKIP=1234` or
+///    `QUORATE_SKIP=1234.0`. That entry's commands, or that one step, then fail without running. A node skips only a step
+///    at which it has died or hung, and a running member that has applied it still prevails.
 /// 3. Remove the variable.
 ///
 /// # Upgrades

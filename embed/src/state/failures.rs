@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_core::Index;
 use tokio::time::Instant;
 use tracing::error;
 
@@ -17,6 +18,7 @@ use super::monitor::Flag;
 use crate::{
     confirm::{Failure, Step},
     env::replay_note::{Place, ReplayNote},
+    error::Stopped,
 };
 
 /// How many explanations are kept for the callers of failed commands.
@@ -35,9 +37,9 @@ pub(crate) struct Failures {
     pub(crate) are_undecided: Flag,
     /// A step has left a state in memory half changed.
     pub(crate) is_state_broken: Flag,
-    /// The note, while the node replays its log.
-    pub(crate) note: OnceLock<ReplayNote>,
-    pub(crate) is_noting: Flag,
+    note: OnceLock<ReplayNote>,
+    /// The node is replaying its log, and notes each step.
+    is_noting: Flag,
 
     // Every entry needs these, so they do without a lock.
     has_new: Flag,
@@ -52,7 +54,10 @@ pub(crate) struct Failures {
 #[derive(Debug, Default)]
 struct Lists {
     build: u64,
-    by_operator: BTreeSet<Place>,
+    /// What the operator has said to skip, each with whether it must not even be tried.
+    by_operator: BTreeMap<Place, bool>,
+    /// The last step that has failed in this run. All earlier ones have run before.
+    last_failed: Option<Step>,
     /// The steps that fail in every replay, each with its [build](Failure::build).
     skips: BTreeMap<Step, u64>,
     /// The steps that have failed in the current entry.
@@ -63,11 +68,25 @@ struct Lists {
 }
 
 impl Failures {
-    pub(crate) fn configure(&self, build: u64, by_operator: &BTreeSet<Place>) {
-        let mut lists = self.lists();
-        lists.build = build;
-        lists.by_operator.clone_from(by_operator);
-        self.last_skip.fetch_max(by_operator.last().map_or(0, |place| place.index), Relaxed);
+    pub(crate) fn set_build(&self, build: u64) {
+        self.lists().build = build;
+    }
+
+    /// Drops each of `places` without a try if it is among the `suspects`, and otherwise if it fails here.
+    pub(crate) fn set_operators_skips(&self, places: &BTreeSet<Place>, suspects: &BTreeSet<Place>) {
+        self.lists().by_operator = places.iter().map(|place| (*place, suspects.contains(place))).collect();
+        let last = places.intersection(suspects).last();
+        self.last_skip.fetch_max(last.map_or(0, |place| place.index), Relaxed);
+    }
+
+    pub(crate) fn begin_noting(&self, note: ReplayNote) {
+        self.note.get_or_init(|| note);
+        self.is_noting.set(true);
+    }
+
+    /// Lets the operator skip `place` at the next start.
+    pub(crate) fn suspect(&self, place: Place) {
+        self.note.get().inspect(|note| note.suspect(place));
     }
 
     // ---- for the code that runs steps ----
@@ -81,13 +100,13 @@ impl Failures {
         if self.is_noting.get()
             && let Some(note) = self.note.get()
         {
-            note.write(place);
+            note.set_running(place);
         }
     }
 
     pub(crate) fn stop_noting(&self) {
         self.is_noting.set(false);
-        self.note.get().inspect(|note| note.write(None));
+        self.note.get().inspect(|note| note.set_running(None));
     }
 
     pub(crate) fn running(&self) -> Option<Place> {
@@ -103,10 +122,7 @@ impl Failures {
         }
 
         let mut lists = self.lists();
-        let is_named = [place, Place { position: Some(step.position), ..place }]
-            .iter()
-            .any(|place| lists.by_operator.contains(place));
-        let by_operator = is_named.then_some(Failure::EVERY_BUILD);
+        let by_operator = (lists.operators_skip(step, place) == Some(true)).then_some(Failure::EVERY_BUILD);
         let Some(build) = by_operator.or_else(|| lists.skips.get(&step).copied()) else { return false };
         if by_operator.is_some() {
             lists.explain(step, format!("the step at index {place} was skipped, as `QUORATE_SKIP` says"));
@@ -115,15 +131,27 @@ impl Failures {
         true
     }
 
-    /// Records that `step` has failed on this build.
-    pub(super) fn fail(&self, step: Step, explanation: String) {
+    /// Records that `step`, which is at `place`, has failed on this build.
+    ///
+    /// # Errors
+    /// If it has succeeded before a later step was undone. Its reply may have left, so the node must stop.
+    pub(super) fn fail(&self, step: Step, place: Place, explanation: String) -> Result<(), Stopped> {
         let mut lists = self.lists();
-        let build = lists.build;
+        if let Some(later) = lists.last_failed.filter(|later| *later > step) {
+            let place = Place { index: later.index, position: Some(later.position) };
+            self.suspect(place);
+            return Err(not_reproduced(place, &explanation));
+        }
+        lists.last_failed = Some(step);
+
+        let build =
+            if lists.operators_skip(step, place).is_some() { Failure::EVERY_BUILD } else { lists.build };
         lists.skips.insert(step, build);
         self.last_skip.fetch_max(step.index, Relaxed);
 
         lists.explain(step, explanation);
         self.add(&mut lists, step, build);
+        Ok(())
     }
 
     fn add(&self, lists: &mut Lists, step: Step, build: u64) {
@@ -181,7 +209,9 @@ impl Failures {
 
     /// Lets the steps run again that have no verdict, because they have failed on another state.
     pub(crate) fn forget_undecided(&self) {
-        self.lists().skips.retain(|_, build| *build == Failure::NO_BUILD);
+        let mut lists = self.lists();
+        lists.skips.retain(|_, build| *build == Failure::NO_BUILD);
+        lists.last_failed = None;
     }
 
     /// Forgets the steps that a snapshot at `index` includes.
@@ -200,7 +230,22 @@ impl Failures {
     }
 }
 
+fn not_reproduced(place: Place, explanation: &str) -> Stopped {
+    let why = format!(
+        "it has broken something outside the state, such as a mutex in a `static`, so that an earlier step fails when \
+         the log is applied again ({explanation}). Start the nodes with a corrected release, or with \
+         `QUORATE_SKIP={place}`"
+    );
+    Stopped::NotUndone { index: Index(place.index), why }
+}
+
 impl Lists {
+    /// Returns what [`Lists::by_operator`] has for `step`, which is at `place`.
+    fn operators_skip(&self, step: Step, place: Place) -> Option<bool> {
+        let names = [place, Place { position: Some(step.position), ..place }];
+        names.iter().filter_map(|name| self.by_operator.get(name)).copied().max()
+    }
+
     fn explain(&mut self, step: Step, text: String) {
         if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_PAUSE) {
             self.logged_at = Some(Instant::now());

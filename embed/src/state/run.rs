@@ -144,9 +144,18 @@ impl<'a, S: Typed> Run<'a, S> {
             Err(panic) => undecodable(kind, self.applied_at, &format!("its serde code {panic}")),
         };
 
-        let advice = "It had no effect, unless another member could apply it. Correct the release";
+        let advice = match kind {
+            Kind::Command => "It had no effect, unless another member could apply it. Correct the release",
+            Kind::Timer => {
+                "It was dropped, unless another member could apply it. Correct the release, and schedule it again"
+            }
+        };
         monitor.problems.note("step", Problem::new(ProblemKind::FailedStep, &why, advice));
-        monitor.failures.fail(step, why);
+
+        if let Err(stopped) = monitor.failures.fail(step, place, why) {
+            *self.error = Some(stopped.to_string());
+            monitor.fail(stopped);
+        }
         Outcome::Failed(step)
     }
 

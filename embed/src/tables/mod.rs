@@ -66,10 +66,10 @@
 //! | Cause | In a command | In a read |
 //! | --- | --- | --- |
 //! | The disk fails, or a checksum is wrong | The node [stops](crate::Stopped::Engine) | The node stops |
-//! | A row does not decode as the table's type | The node stops | [`Error::Refused`](crate::Error::Refused) |
+//! | A row does not decode as the table's type | It fails as if it had [panicked](crate::App#panics) | [`Error::Refused`](crate::Error::Refused) |
 //! | A value would not [decode as itself](crate::App#encoding) | [`Error::Encode`](crate::Error::Encode), and no change | |
 //!
-//! A timer or a migration has no proposer, so such a value stops every replica until it runs a corrected release.
+//! A timer that writes such a value is dropped and [reported](crate::Status::problems), and a migration is not started.
 //!
 //! # Upgrades
 //!

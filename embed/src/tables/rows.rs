@@ -9,6 +9,7 @@ use std::{
     io::{self, BufRead, Read as _, Write},
     marker::PhantomData,
     mem,
+    panic::resume_unwind,
     sync::{Arc, OnceLock},
     thread::sleep,
     time::{Duration, Instant},
@@ -25,7 +26,7 @@ use super::{
 };
 use crate::{
     env::StateDir,
-    state::{Context, Damaged, Engine, Export},
+    state::{Context, Damaged, Engine, Export, disk::Rejected},
 };
 
 const EXPORT: &[u8; 5] = b"QTBL\x01";
@@ -113,7 +114,16 @@ impl<S: TableService> Engine for Rows<S> {
     const USES_CONTEXT: bool = S::USES_CONTEXT;
 
     fn apply(&mut self, command: S::Command, cx: &mut Context<Tables<S>>) -> Result<Self::Reply, StateError> {
-        self.run(cx, |tx, cx| S::apply(tx, command, cx))
+        let result = self.run(cx, |tx, cx| S::apply(tx, command, cx));
+
+        // A row of another type is a bug in the release, and every replica would stop at it.
+        if let Err(error) = &result
+            && matches!(error.downcast_ref(), Some(Rejected::Decode(_)))
+            && cfg!(panic = "unwind")
+        {
+            resume_unwind(Box::new(error.to_string()));
+        }
+        result
     }
 
     /// [`Tx::run`] has done that.

@@ -2,11 +2,16 @@
 
 use std::{
     env,
+    path::Path,
     process::{self, Output},
-    sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    },
     time::Duration,
 };
 
+use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use quorate::{
     App, Builder, Error, Node, ProblemKind, Replicate, Result, Typed,
     service::{Context, Service},
@@ -26,6 +31,8 @@ enum Op {
     /// Like `Poison`, but only the first replica to get there panics.
     PoisonOnce,
     Abort,
+    /// Locks a global mutex, and panics meanwhile if this is set.
+    Lock(bool),
     /// Counts how often it is applied in this process.
     Count,
     Later(Box<Op>),
@@ -56,6 +63,12 @@ where
             total
         }
         Op::Abort => process::abort(),
+        Op::Lock(panics) => {
+            static GLOBAL: Mutex<()> = Mutex::new(());
+            let _guard = GLOBAL.lock().unwrap();
+            assert!(!panics);
+            add(1)
+        }
         Op::Count => COUNTED.fetch_add(1, SeqCst),
         Op::Later(op) => {
             cx.schedule(Duration::from_secs(1), *op);
@@ -195,6 +208,8 @@ for_both! {
 #[expect(clippy::extra_unused_type_parameters, reason = "the macro passes both")]
 async fn a_panic_fails_one_command_of_its_batch<Buggy: Shop, Fixed>() {
     let log = Log::capture();
+    let recorder = DebuggingRecorder::new();
+    let _recording = metrics::set_default_local_recorder(&recorder);
     let mut cluster = cluster::<Buggy>().await;
     let follower = cluster.node((cluster.leader().await + 1) % 3).clone();
     let mut events = follower.subscribe();
@@ -230,6 +245,12 @@ async fn a_panic_fails_one_command_of_its_batch<Buggy: Shop, Fixed>() {
     }
     assert_eq!(follower.status().await.failed_steps, 7);
     assert!(follower.is_ready().await && has_problem(&follower, ProblemKind::FailedStep).await);
+
+    let mut metrics = recorder.snapshotter().snapshot().into_vec();
+    metrics.retain(|(key, ..)| key.key().name() == "quorate_failed_steps_total");
+    let labelled =
+        metrics.iter().find(|(key, ..)| key.key().labels().any(|it| it.value() == follower.id().to_string()));
+    assert_eq!(labelled.unwrap().3, DebugValue::Counter(7));
 
     drop(follower);
     cluster.restart(0..3).await.unwrap();
@@ -472,38 +493,78 @@ async fn a_command_that_only_one_member_can_decode_stops_nobody() {
     }
 }
 
-/// Runs itself as a child process, which opens the directory in `QUORATE_TEST_DIR`.
+// ---- what ends the process ----
+
+/// In a child process, proposes a good command and then `fatal`, unless an earlier run has. Returns `false` in the parent.
+async fn run_as_child(fatal: Op) -> bool {
+    let Some(dir) = env::var_os("QUORATE_TEST_DIR") else { return false };
+    tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
+    let node =
+        InMemory::<BUGGY>::start(quorate::builder(dir)).await.unwrap_or_else(|error| panic!("{error}"));
+
+    if total(&node).await == 0 {
+        propose(&node, Op::Lock(false)).await.unwrap();
+        propose(&node, fatal).await.unwrap_err();
+        panic!("{}", node.stopped().await);
+    }
+    assert_eq!((total(&node).await, node.status().await.failed_steps), (1, 1));
+    node.shutdown().await;
+    true
+}
+
+/// Runs `test` in a child process. Returns whether it has succeeded, and its log.
+fn run_child(test: &str, dir: &Path, skip: &str) -> (bool, String) {
+    let mut child = process::Command::new(env::current_exe().unwrap());
+    child.args(["--exact", &format!("panics::{test}"), "--nocapture"]);
+    child.env("QUORATE_TEST_DIR", dir).env("QUORATE_SKIP", skip).current_dir(dir);
+
+    let Output { status, stderr, .. } = child.output().unwrap();
+    (status.success(), String::from_utf8(stderr).unwrap())
+}
+
+fn place_in(log: &str) -> &str {
+    log.split_once("`QUORATE_SKIP=").and_then(|(_, rest)| rest.split_once('`')).expect(log).0
+}
+
 #[tokio::test]
 async fn a_step_that_aborts_is_named_and_can_be_skipped() {
-    if let Some(dir) = env::var_os("QUORATE_TEST_DIR") {
-        tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
-        let node = InMemory::<BUGGY>::start(quorate::builder(dir)).await.unwrap();
-        if total(&node).await == 0 {
-            propose(&node, Op::Add(1)).await.unwrap();
-            propose(&node, Op::Abort).await.unwrap();
-        }
-        assert_eq!((total(&node).await, node.status().await.failed_steps), (1, 1));
-        return node.shutdown().await;
+    if run_as_child(Op::Abort).await {
+        return;
     }
-
     let dir = tempfile::tempdir().unwrap();
-    let run = |skip: &str| {
-        let mut child = process::Command::new(env::current_exe().unwrap());
-        child.args(["--exact", "panics::a_step_that_aborts_is_named_and_can_be_skipped", "--nocapture"]);
-        child.env("QUORATE_TEST_DIR", dir.path()).env("QUORATE_SKIP", skip).current_dir(dir.path());
-        let Output { status, stderr, .. } = child.output().unwrap();
-        (status.success(), String::from_utf8(stderr).unwrap())
-    };
+    let run = |skip: &str| run_child("a_step_that_aborts_is_named_and_can_be_skipped", dir.path(), skip);
 
     for _ in 0..2 {
         let (has_succeeded, log) = run("");
         assert!(!has_succeeded && !log.contains("QUORATE_SKIP"), "{log}");
     }
     let (_, log) = run("");
-    let place = log.split_once("`QUORATE_SKIP=").and_then(|(_, rest)| rest.split_once('`')).expect(&log).0;
-
+    let index: u64 = place_in(&log).parse().unwrap();
     assert!(run("12x").1.contains("QUORATE_SKIP has"));
-    for skip in [place, ""] {
+
+    // All the other entries are ignored.
+    let all: Vec<_> = (1..=index + 50).map(|index| index.to_string()).collect();
+    let (has_succeeded, log) = run(&all.join(","));
+    assert!(has_succeeded && log.contains("does not skip"), "{log}");
+
+    let (has_succeeded, log) = run("");
+    assert!(has_succeeded, "{log}");
+}
+
+#[tokio::test]
+async fn a_panic_that_poisons_a_mutex_loses_no_earlier_command() {
+    if run_as_child(Op::Lock(true)).await {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let run =
+        |skip: &str| run_child("a_panic_that_poisons_a_mutex_loses_no_earlier_command", dir.path(), skip);
+
+    let (_, first) = run("");
+    let (has_succeeded, second) = run("");
+    assert!(!has_succeeded && place_in(&first) == place_in(&second), "{second}");
+
+    for skip in [place_in(&first), ""] {
         let (has_succeeded, log) = run(skip);
         assert!(has_succeeded, "{log}");
     }

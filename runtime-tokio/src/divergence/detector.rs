@@ -104,7 +104,7 @@ impl DivergenceDetector {
             warn!(
                 node = %self.host.id, group = %self.group, %index,
                 "`compare_state_every` is set, but the state machine returned no hash, so divergence is not \
-                 detected; implement `state_hash`"
+                 detected; `state_hash` is missing or has failed"
             );
         });
     }

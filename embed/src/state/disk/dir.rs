@@ -29,7 +29,7 @@ const READERS: usize = 64;
 pub(crate) enum Rejected {
     #[error("{0}")]
     Encode(String),
-    /// It stops a replica that applies a command, because another release may be able to decode the row.
+    /// It is no command's result, because another release may be able to decode the row.
     #[error("{0}")]
     Decode(String),
     #[error("the read was interrupted, because the node has stopped or is restoring a snapshot")]

@@ -81,7 +81,7 @@ impl<S: Service> Machine<S> {
     #[cold]
     fn recover(&mut self, failures: &Failures, entry: &Entry, mut reply: Bytes) -> Bytes {
         while failures.is_state_broken.get() {
-            if !self.fallback.restore(&mut self.app, &mut self.executor) {
+            if self.executor.error.is_some() || !self.fallback.restore(&mut self.app, &mut self.executor) {
                 return reply;
             }
             failures.is_state_broken.set(false);

@@ -33,6 +33,8 @@ enum Command {
     /// Replaces the timer with one that appends a row after 5 s.
     Later,
     Lossy,
+    /// Adds a row, and reads the first one as another type.
+    Misread,
     /// Applies these commands, and then returns an error.
     Refuse(Vec<Command>),
 }
@@ -62,6 +64,10 @@ impl<const VERSION: u32, const STEP: u64> TableService for Journal<VERSION, STEP
             Command::Lossy => {
                 tx.remove(ROWS, 1);
                 tx.insert(LOSSY, 0, Lossy { field: 1 });
+            }
+            Command::Misread => {
+                tx.insert(ROWS, 2, String::new());
+                tx.get(Table::<u64, bool>::new("rows"), 1);
             }
             Command::Refuse(commands) => {
                 commands.into_iter().try_for_each(|command| Self::apply(tx, command, cx).map(drop))?;
@@ -135,6 +141,8 @@ async fn a_value_of_the_wrong_type_fails_only_its_own_call() {
     append(node, 1).await;
     let error = node.propose(Command::Lossy).await.unwrap_err();
     assert!(matches!(&error, Error::Encode(why) if why.to_string().contains("lossy[")), "{error}");
+    let error = node.propose(Command::Misread).await.unwrap_err();
+    assert!(matches!(&error, Error::Panicked { why, .. } if why.contains("rows[")), "{error}");
     for result in [
         node.read(|view| view.get(Table::<u64, bool>::new("rows"), 1).is_some()).await,
         node.read(|view| view.iter(Table::<u8, String>::new("rows")).next().is_some()).await,

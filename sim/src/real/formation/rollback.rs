@@ -297,6 +297,10 @@ async fn until_all_serve(world: &World) {
 pub(super) fn explains(world: &World, slot: usize, release: Release, error: &Error) -> bool {
     let Some(bad) = &world.plan.bad_release else { return false };
     let text = error.to_string();
+    if bad.defect == Defect::PanicsByChance && matches!(error, Error::Stopped(Stopped::NotUndone { .. })) {
+        return release == Release::Second;
+    }
+
     let is_lossy = release == Release::Second
         && matches!(error, Error::Stopped(Stopped::StateChanged { index: None, .. }));
     if !text.contains(STEP) && !is_lossy && !matches!(error, Error::Stopped(Stopped::Incompatible { .. })) {
