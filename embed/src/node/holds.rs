@@ -107,6 +107,7 @@ impl NodeShared {
 
         // The others fetch this snapshot, so it must exist before they give up their states.
         let node = self.raft.id();
+        self.monitor.set_chosen_at(hold.index);
         if let Err(error) = self.raft.snapshot().await {
             return warn!(%node, %error, "this node's state cannot be kept");
         }

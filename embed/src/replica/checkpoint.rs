@@ -43,9 +43,9 @@ impl<M: StateMachine> Replica<M> {
             self.monitor.set_replaying(false);
         }
 
-        // The last checkpoint then has the hash by which a restart finds the departure again. The state of a member
-        // can be chosen even so, and is written from a checkpoint.
-        let is_being_chosen = self.current_hold().is_some_and(|hold| hold.keeps_state);
+        // The last checkpoint then has the hash by which a restart finds the departure again. A corrected release
+        // can also go on from there. The state of this member can be chosen even so, and is written from a checkpoint.
+        let is_being_chosen = self.current_hold().is_some_and(|hold| self.monitor.is_chosen_at(hold.index));
         if self.has_given_up || (self.monitor.is_withdrawn.get() && !is_being_chosen) {
             return Ok(None);
         }

@@ -48,6 +48,8 @@ pub(crate) struct Monitor {
     standing_changed: Notify,
     /// The node has applied everything that was committed before its start.
     pub(crate) has_caught_up: Flag,
+    /// The last hold in which this node has begun to make its own state the confirmed one.
+    chosen_at: AtomicU64,
     /// The last entry that may have changed the application's state.
     changed_at: AtomicU64,
     /// The variants that some member cannot decode, each with such a member, or with `None` for the release before a
@@ -164,6 +166,14 @@ impl Monitor {
             }
             changed.await;
         }
+    }
+
+    pub(crate) fn set_chosen_at(&self, hold: u64) {
+        self.chosen_at.store(hold, Release);
+    }
+
+    pub(crate) fn is_chosen_at(&self, hold: u64) -> bool {
+        self.chosen_at.load(Acquire) == hold
     }
 
     /// Waits until no failure of the replica awaits its verdict.
