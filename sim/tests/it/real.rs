@@ -78,8 +78,18 @@ fn learners_and_divergence_are_reproducible_and_reach_their_paths() {
 
 #[test]
 fn rollbacks_are_reproducible_and_reach_their_paths() {
-    let counts = ["confirmed states checked", "stops of a faulty release", "rollbacks that needed a step"];
-    check_workload("rollback", Options::new(0), 13, counts);
+    let counts = ["confirmed states checked", "stops of a faulty release", "hosts rolled back"];
+    check_workload("rollback", Options::new(0), 8, counts);
+}
+
+#[test]
+fn rollbacks_reach_their_rare_paths() {
+    let options = Options { workload: Some("rollback".to_owned()), ..Options::new(0) };
+    for (seed, name) in [(26, "commands that panicked"), (55, "rollbacks that needed a step")] {
+        let summary = Stack::Real.run_seeds(seed..seed + 1, &options, 1, || true, |_| {});
+        assert_eq!(summary.violation, None);
+        assert!(summary.counts.iter().any(|(found, count)| found == name && count > 0), "no {name}");
+    }
 }
 
 #[test]
