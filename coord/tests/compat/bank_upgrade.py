@@ -21,6 +21,8 @@ NODES = range(3)
 COMPARE_ENTRIES = 10_000
 # A node takes a snapshot after 64 MiB of commands, and keeps 16 MiB of the log before it.
 KEPT_BYTES = 16 << 20
+# The rest of the log is then removed in steps of 1 MiB, which alternate with the commits. This is a generous bound.
+COMPACTION_STEPS = 256
 LARGE_ACCOUNT = "x" * (512 << 10)
 
 
@@ -139,7 +141,7 @@ class Cluster:
             return all(set(self.folder.glob(f"{node}/*.snapshot")) - earlier for node in self.running)
 
         wait_until("every node takes a snapshot", taken)
-        self.wait_for_deposits(20)
+        self.wait_for_deposits(COMPACTION_STEPS)
 
     def check(self, step: str) -> None:
         self.wait_for_deposits(20)
