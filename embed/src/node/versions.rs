@@ -222,10 +222,17 @@ impl NodeShared {
 
         // The replicas ignore the entry if the membership changes after this read.
         let index = self.read(|replica| replica.membership_index()).await.ok()?;
+        let admits_first_release = self.inspect(|replica| replica.admits_first_release()).await.ok()?;
         let status = self.raft.status().await.ok()?.raft;
         if status.membership_index <= status.commit {
-            let members = RaftMembers::of(index, &status.membership);
-            self.raft.propose(Control::BeginConfirming(members)).await.ok()?;
+            let gate = Control::BeginConfirming(RaftMembers::of(index, &status.membership));
+
+            // That release skips a bare control entry, but stops at a command that it cannot decode.
+            if admits_first_release {
+                self.submit_control(gate).await.ok()?;
+            } else {
+                self.raft.propose(gate).await.ok()?;
+            }
         }
         self.raft.read(|_| ()).await.ok()
     }

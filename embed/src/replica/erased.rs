@@ -33,6 +33,8 @@ pub(crate) trait AnyReplica {
     fn check_at_rest(&self) -> Option<bool>;
     /// Returns the index of the membership that the member list reflects.
     fn membership_index(&self) -> Index;
+    /// Returns whether nothing in the application's log keeps the first release of this crate from running.
+    fn admits_first_release(&self) -> bool;
     fn check_timers(&self) -> Result<(), String>;
     fn rehearse(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String>;
     fn due_announcement(&self, node: NodeId, offers: u32, is_manual: bool) -> Option<Announcement>;
@@ -92,6 +94,10 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
 
     fn membership_index(&self) -> Index {
         Index(self.members.index)
+    }
+
+    fn admits_first_release(&self) -> bool {
+        self.is_typed() && self.recorded.is_none()
     }
 
     fn check_timers(&self) -> Result<(), String> {
