@@ -351,7 +351,12 @@ async fn a_busy_cluster_is_rolled_back_and_a_tie_keeps_the_leaders_replies() {
     until_total(&first, bad_total().await).await;
     bad[1].shutdown().await;
 
-    until(async || bad[2].raft().transfer_leadership(Some(first.id())).await.is_ok()).await;
+    // The node that has left may have handed over to either.
+    until(async || {
+        first.leader() == Some(first.id())
+            || bad[2].raft().transfer_leadership(Some(first.id())).await.is_ok()
+    })
+    .await;
     let expected = bad_total().await + 1;
     first.propose(()).await.unwrap();
     until(async || first.status().await.is_diverged).await;
