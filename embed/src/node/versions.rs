@@ -221,8 +221,8 @@ impl NodeShared {
         }
 
         // The replicas ignore the entry if the membership changes after this read.
-        let index = self.read(|replica| replica.membership_index()).await.ok()?;
-        let admits_first_release = self.inspect(|replica| replica.admits_first_release()).await.ok()?;
+        let read = self.read(|replica| (replica.membership_index(), replica.admits_first_release()));
+        let (index, admits_first_release) = read.await.ok()?;
         let status = self.raft.status().await.ok()?.raft;
         if status.membership_index <= status.commit {
             let gate = Control::BeginConfirming(RaftMembers::of(index, &status.membership));
