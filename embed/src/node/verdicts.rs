@@ -157,7 +157,7 @@ impl NodeShared {
                 }
             };
 
-            // Whoever has objected is not late.
+            // A voter has objected, so wait for all voters again.
             let Some(verdict) = verdict else {
                 late.clear();
                 continue;

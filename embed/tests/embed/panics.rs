@@ -449,7 +449,7 @@ async fn a_state_can_be_kept_if_the_only_member_that_could_apply_is_lost() {
 
     let mut cluster = Cluster::start(Picky::default).await.unwrap();
     cluster.node(0).read(|picky| picky.is_fixed.set(true)).await.unwrap();
-    let _whoever_leads = tokio::join!(cluster.node(0).propose(0), cluster.node(0).propose(0));
+    let _any_outcome = tokio::join!(cluster.node(0).propose(0), cluster.node(0).propose(0));
     until(async || has_problem(cluster.node(0), ProblemKind::Unwritable).await).await;
     assert!(has_problem(cluster.node(1), ProblemKind::Diverged).await);
 

@@ -30,7 +30,8 @@ impl Shared {
     /// Verifies and opens the newest snapshot from which the log leads to the current state.
     async fn open_own_snapshot(&self, base: Index) -> Result<Option<Opened>, String> {
         let store = self.host.queues().ok_or("the node has stopped")?.snapshots;
-        let (group, applied) = (self.group, self.progress.get().applied);
+        let group = self.group;
+        let applied = self.progress.get().applied;
 
         // A restore that fails would stop the node.
         let open = move || {
