@@ -8,6 +8,7 @@ use std::{fmt::Display, sync::Arc, time::Duration};
 use quinn::{
     AckFrequencyConfig, ClientConfig, Connection, IdleTimeout, MtuDiscoveryConfig, ServerConfig,
     TransportConfig, VarInt,
+    congestion::BbrConfig,
     crypto::rustls::{QuicClientConfig, QuicServerConfig},
 };
 use quorate_core::NodeId;
@@ -253,6 +254,8 @@ fn transport_config(limits: &Limits) -> TransportConfig {
     // The extra stream is the calls stream.
     let streams = limits.forwards.saturating_add(limits.bulk_streams).saturating_add(1);
     let mut config = TransportConfig::default();
+    // The default controller takes random loss for congestion, and then fills little of a long path.
+    config.congestion_controller_factory(Arc::new(BbrConfig::default()));
     config
         .max_concurrent_uni_streams(VarInt::from_u32(STREAMS))
         .max_concurrent_bidi_streams(VarInt::from_u32(streams))
