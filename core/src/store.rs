@@ -176,6 +176,18 @@ pub trait Store: Send + 'static {
         Ok(())
     }
 
+    /// Like [`Store::commit`] followed by [`Store::set_metadata`], which the default calls. Override it if one sync can
+    /// cover both. If a write is [refused](Store::refused), the metadata must be unchanged.
+    ///
+    /// # Errors
+    /// As [`Store::commit`].
+    fn commit_with_metadata(&mut self, writes: &[Write], metadata: &[u8]) -> Result<(), Self::Error> {
+        if !writes.is_empty() {
+            self.commit(writes)?;
+        }
+        self.set_metadata(metadata)
+    }
+
     /// The group that this store was bootstrapped or restored with, and a fingerprint of its initial state.
     /// This must not block.
     ///

@@ -22,8 +22,11 @@ use crate::{
 pub fn peer(bytes: &[u8]) {
     snapshots(bytes);
     let request = Bytes::copy_from_slice(bytes);
-    if let Ok((command, trace, format)) = forward::decode_request(request.clone()) {
-        assert_eq!(forward::encode_request(&command, trace, format), request);
+    let mut rest = request.clone();
+    if let Ok(ticket) = forward::take_ticket(&mut rest)
+        && let Ok((command, trace, format)) = forward::decode_request(rest)
+    {
+        assert_eq!(forward::encode_request(ticket, &command, trace, format), request);
     }
     if let Ok(answer) = forward::decode_answer(request.clone()) {
         assert!(forward::decode_answer(forward::encode_answer(answer)).is_ok());

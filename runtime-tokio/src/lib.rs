@@ -201,7 +201,7 @@ pub use types::{
 };
 #[doc(hidden)]
 pub use {
-    request::InitialState,
+    request::{InitialState, Resend},
     snapshot::SnapshotGuard,
-    types::{machine::AnyMachine, reply::AnyReply},
+    types::{machine::AnyMachine, reply::AnyReply, status::Stalled},
 };

@@ -67,9 +67,11 @@
 //! | Graceful shutdown | The peer closes the connection | None |
 //! | The process exits but its host is up | The host reports the port as closed, if the peer is known to listen there ([`Limits::probe`]) | On Linux, 10 ms and two round trips after the next packet to the peer. Elsewhere, up to three quarters of [`Limits::keep_alive`] after it |
 //! | Restart | A stateless reset in reply to a packet of the old connection, or a new connection from the peer | None |
-//! | The host or network fails, or the process is suspended | Idle timeout | [`Limits::idle_timeout`] |
+//! | The host or network fails, or the process is suspended | Six unanswered pings ([`Limits::probe`]), and then the idle timeout | About 180 ms and 14 round trips after the next packet to the peer |
 //!
-//! The first two events are also reported as [`Inbound::ended`](quorate_runtime_tokio::Inbound::ended).
+//! The first two events are also reported as [`Inbound::ended`](quorate_runtime_tokio::Inbound::ended), and the last as
+//! [`Inbound::silent`](quorate_runtime_tokio::Inbound::silent). If a silent peer answers after all, the transport waits
+//! twice that long next time. That extra patience halves every ten minutes.
 //!
 //! The stateless reset key is derived from the private key at startup. After a restart with a different
 //! private key, only the other mechanisms apply. [`Credentials::from_secrets`] always generates a new key.

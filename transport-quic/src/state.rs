@@ -16,6 +16,7 @@ use crate::{
         address::{PeerAddress, Resolver},
         limits::Limits,
     },
+    connection::patience::Patience,
     listener::Listener,
     peer::Peer,
     pki::names::ClusterId,
@@ -38,6 +39,9 @@ pub(crate) struct Shared {
     pub(crate) memory: Arc<Semaphore>,
     /// The memory budget for unsent long responses, in bytes.
     pub(crate) answers: Arc<Semaphore>,
+    /// For a peer that is merely silent, and for one whose port seems closed.
+    pub(crate) patience: Patience,
+    pub(crate) patience_after_errors: Patience,
     pub(crate) unroutable: Counter,
     pub(crate) outdated: Counter,
     pub(crate) disallowed: Counter,
@@ -67,6 +71,8 @@ impl Shared {
             tasks: TaskTracker::new(),
             memory: Arc::new(Semaphore::new(limits.forward_memory.min(Semaphore::MAX_PERMITS))),
             answers: Arc::new(Semaphore::new(limits.answer_bytes)),
+            patience: Patience::default(),
+            patience_after_errors: Patience::default(),
             unroutable: Counter::default(),
             outdated: Counter::default(),
             disallowed: Counter::default(),

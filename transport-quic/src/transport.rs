@@ -279,6 +279,7 @@ impl Transport for QuicTransport {
     fn probe(&self, peer: NodeId) {
         if let Some(link) = self.shared.peer(peer).and_then(|peer| peer.link()) {
             probe::ping(&link);
+            link.written.notify_one();
         }
     }
 

@@ -151,7 +151,7 @@ pub fn main() -> ExitCode {
         },
     };
     let result = match command {
-        Command::Serve(args) => args.settings().map(Plan::from).and_then(run_node).map_err(Failure::redacted),
+        Command::Serve(args) => args.plan().and_then(run_node).map_err(Failure::redacted),
         Command::Etcd(args) => {
             args.settings().and_then(|plan| plan.map_or(Ok(()), run_node)).map_err(Failure::redacted)
         }
@@ -257,7 +257,7 @@ mod tests {
             let Command::Serve(args) = Cli::parse_from(node.iter().chain(more)).command else {
                 unreachable!()
             };
-            args.settings().map(|settings| settings.threads)
+            args.plan().map(|plan| plan.settings.threads)
         };
         assert_eq!(prepared(&[]).unwrap(), None);
         assert!(prepared(&["--threads", "0"]).unwrap_err().to_string().contains("from 1 to 1024, not 0"));

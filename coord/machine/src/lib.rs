@@ -646,7 +646,7 @@ impl StateMachine for Machine {
         let has_contents = self.version() >= HASHED_CONTENTS;
         hasher.bytes(&self.store.sum(has_contents)?.to_le_bytes());
         hasher.bytes(&self.now().to_le_bytes());
-        hasher.bytes(&self.members.to_state().encode_to_vec());
+        hasher.bytes(&self.members.list().encode_to_vec());
         hasher.bytes(&self.alarms.to_state().encode_to_vec());
         self.messaging.summarize(&mut hasher);
         if has_contents {

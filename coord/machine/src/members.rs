@@ -18,13 +18,13 @@ pub const FIRST_VERSION: u32 = members::FIRST_VERSION;
 
 /// The newest cluster version that this release supports. Version 3 adds queues and streams, whose commands are
 /// not variants of [`Command`], and ends leases in steps. Version 4 revises queues and streams. Version 5
-/// extends the state hash, and replaces a learner in one change.
-pub const NEWEST_VERSION: u32 = 5;
+/// extends the state hash, and replaces a learner in one change. Version 6 adds standbys.
+pub const NEWEST_VERSION: u32 = 6;
 
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Members {
     list: MemberList,
-    /// A copy of `list`, which [`Machine::members`] lends out.
+    /// A copy of `list` without its standbys, which [`Machine::members`] lends out.
     state: MembersState,
 }
 
@@ -64,10 +64,14 @@ impl Members {
         &self.state
     }
 
-    /// Restores from a snapshot. Returns `None` if the state is invalid.
-    pub(super) fn of_state(state: &MembersState) -> Option<Self> {
-        let list: MemberList = convert(state);
-        list.is_valid().then(|| Self { list, state: state.clone() })
+    /// Returns what is stored and hashed. It is encoded like [`Members::to_state`], with more fields from version 6.
+    pub(super) const fn list(&self) -> &MemberList {
+        &self.list
+    }
+
+    /// Restores from a snapshot. Returns `None` if the list is invalid.
+    pub(super) fn of_list(list: &MemberList) -> Option<Self> {
+        list.is_valid().then(|| Self { list: list.clone(), state: convert(list) })
     }
 }
 
@@ -84,6 +88,10 @@ impl Registry for Machine {
 
     fn can_replace_learner(&self) -> bool {
         self.members.version() >= 5
+    }
+
+    fn has_standbys(&self) -> bool {
+        self.members.version() >= 6
     }
 
     fn member_list(&self) -> &MemberList {

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! magic       8 bytes   "QRTCOORD"
-//! version     u32       2, or with a messaging section 3, and 4 from cluster version 4
+//! version     u32       2, or with a messaging section 3, 4 from cluster version 4, and 5 with standbys
 //! revision    i64       current revision, at least 1
 //! compacted   i64       revision of the last compaction, or -1
 //! keys        u64       number of keys
@@ -62,8 +62,9 @@ const MAGIC: &[u8; 8] = b"QRTCOORD";
 /// read.
 pub const SNAPSHOT_FORMAT: u32 = 2;
 
-/// The formats with a messaging section are numbered like the cluster versions whose records they hold.
-const NEWEST_FORMAT: u32 = REVISED_MESSAGING_FORMAT;
+/// The format of a state whose members include standbys or new voters. It always has a messaging section. The two
+/// before it are numbered like the cluster versions whose records they hold.
+const NEWEST_FORMAT: u32 = 5;
 
 /// Target size of the chunks passed to the sink. Small fields are buffered up to this size, and large values
 /// are split at it.
@@ -240,7 +241,7 @@ impl Machine {
         machine.recoveries = recoveries.into_iter().map(|(_, recovery)| recovery).collect();
         if head.format >= 2 {
             machine.leases = input.part(&mut hasher, Leases::of_state, "invalid lease")?;
-            machine.members = input.part(&mut hasher, Members::of_state, "invalid member")?;
+            machine.members = input.part(&mut hasher, Members::of_list, "invalid member")?;
             machine.alarms = input.part(&mut hasher, Alarms::of_state, "invalid alarm")?;
             machine.auth = input.part(&mut hasher, Auth::of_state, "invalid user or role")?;
         }
@@ -250,7 +251,8 @@ impl Machine {
                 None => Some(false),
             };
             while input.part(&mut hasher, &mut restore, "invalid queue, stream or access key")? {}
-            input.check(!machine.messaging.is_unused(), "the messaging section is empty")?;
+            let may_be_empty = head.format == NEWEST_FORMAT;
+            input.check(may_be_empty || !machine.messaging.is_unused(), "the messaging section is empty")?;
             input
                 .check(head.format == machine.snapshot_format(), "the format is not the cluster version's")?;
         }
@@ -267,24 +269,30 @@ impl Machine {
     }
 
     fn snapshot_format(&self) -> u32 {
-        if self.messaging.is_unused() {
+        if self.members.list().has_marks() {
+            NEWEST_FORMAT
+        } else if self.messaging.is_unused() {
             SNAPSHOT_FORMAT
         } else {
-            self.version().clamp(MESSAGING_FORMAT, NEWEST_FORMAT)
+            self.version().clamp(MESSAGING_FORMAT, REVISED_MESSAGING_FORMAT)
         }
     }
 
     /// Encodes the messaging section, if the state has one.
     pub(super) fn messaging_records(&self) -> impl Iterator<Item = Vec<u8>> {
         let records = || self.messaging.records().chain([Record::default()]);
-        (!self.messaging.is_unused()).then(records).into_iter().flatten().map(|record| record.encode_to_vec())
+        (self.snapshot_format() > SNAPSHOT_FORMAT)
+            .then(records)
+            .into_iter()
+            .flatten()
+            .map(|record| record.encode_to_vec())
     }
 
     /// Encodes the leases, members, alarms and auth state.
     pub(super) fn parts(&self) -> [Vec<u8>; 4] {
         [
             self.leases.to_state().encode_to_vec(),
-            self.members.to_state().encode_to_vec(),
+            self.members.list().encode_to_vec(),
             self.alarms.to_state().encode_to_vec(),
             self.auth.to_state().encode_to_vec(),
         ]

@@ -9,7 +9,6 @@ use std::{
     time::Duration,
 };
 
-use futures_util::FutureExt as _;
 use quorate::backup;
 use quorate_coord_api::{
     pb::{command::Author, etcdserverpb::ResponseHeader},
@@ -30,7 +29,10 @@ use super::{
     auth::caller::{Authenticator, Caller},
     expiry::Expiries,
     messaging::Messaging,
-    middleware::{require_leader, response_budget::ResponseBudget},
+    middleware::{
+        require_leader::{self, LeaderCheck},
+        response_budget::ResponseBudget,
+    },
     services::{keep_alive::Renewals, watch::Watches},
     status,
 };
@@ -107,6 +109,7 @@ pub(super) struct Context {
     pub(super) watches: Watches,
     pub(super) watch_progress: Duration,
     pub(super) renewals: Renewals,
+    pub(super) leader_check: LeaderCheck,
     /// Cancelled when shutdown begins.
     stopping: CancellationToken,
     /// Whether this node has completed a linearizable read since it started.
@@ -147,6 +150,7 @@ impl Context {
         let (watches, renewals) = (Watches::start(node.clone(), &limits), Renewals::start(node.clone()));
         let (cluster, authenticator) = (Arc::new(cluster), Arc::new(Authenticator::new(token_lifetime)));
         Self {
+            leader_check: LeaderCheck::start(node.clone()),
             node,
             cluster,
             requests,
@@ -170,8 +174,8 @@ impl Context {
         }
     }
 
-    /// Resolves to the status with which the server ends a stream: the server is stopping, or the stream
-    /// requires a leader and there has been none for [`LEADERLESS`].
+    /// Resolves to the status with which the server ends a stream: the server is stopping or has stalled, or
+    /// the stream requires a leader and there has been none for [`LEADERLESS`].
     pub(super) fn stream_end(&self, metadata: &MetadataMap) -> impl Future<Output = Status> + Send + use<> {
         self.ended(require_leader::is_set(metadata.as_ref()))
     }
@@ -184,16 +188,31 @@ impl Context {
     /// Resolves when shutdown begins.
     #[cfg_attr(not(any(feature = "queue", feature = "stream", feature = "dns")), allow(dead_code))]
     pub(super) fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.ended(false).map(drop)
+        self.stopping.clone().cancelled_owned()
     }
 
-    /// Resolves when shutdown begins or, if a leader is `required`, when the node has long been without one.
+    /// Resolves when the node cannot keep up.
+    pub(super) fn stalled(&self) -> impl Future<Output = Status> + Send + use<> {
+        let mut stalls = self.node.stalled();
+        async move {
+            let stalled = stalls.wait_for(Option::is_some).await.ok().and_then(|stalled| *stalled);
+            match stalled {
+                Some(stalled) => Status::unavailable(status::of_stall(stalled)),
+                None => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Resolves when shutdown begins, when the node cannot keep up or, if a leader is `required`, when it has long been
+    /// without one. The client then moves on to another node.
     pub(super) fn ended(&self, required: bool) -> impl Future<Output = Status> + Send + use<> {
         let (stopping, mut leadership) = (self.stopping.clone(), self.node.leadership());
+        let stalled = self.stalled();
         async move {
             tokio::select! {
                 biased;
                 () = stopping.cancelled() => status::stopped(),
+                stalled = stalled => stalled,
                 () = leaderless(&mut leadership, LEADERLESS), if required => status::no_leader(),
             }
         }

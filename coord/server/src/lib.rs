@@ -45,7 +45,7 @@ use quorate_coord_api::pb::{
     v3lockpb::lock_server::LockServer,
 };
 use quorate_coord_machine::{MAX_REQUEST_BYTES, Machine};
-use quorate_runtime_tokio::Node;
+use quorate_runtime_tokio::{Node, Resend};
 use quorate_transport_quic::QuicTransport;
 use tokio::{net::TcpListener, sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;
@@ -108,6 +108,11 @@ pub const QUOTA_BYTES: u64 = 2 << 30;
 
 /// The default for [`Serving::watch_progress`], as in etcd.
 const WATCH_PROGRESS: Duration = Duration::from_secs(600);
+
+/// Makes a node send a forwarded write again after a reconnect or an election. Its ticket is a protobuf field of 16 bytes
+/// with the number 2047, which every release ignores.
+#[doc(hidden)]
+pub const RESEND: Resend = Resend::WithTicket(&[0xfa, 0x7f, 16]);
 
 /// A node's static configuration of its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -302,7 +307,7 @@ pub async fn serve_on(
         .prepare();
     let fast_path = Arc::new(KvFastPath::new(context.clone(), intake.clone(), observe.clone()));
     let incoming = Incoming::new(listeners, limits.connections).closing_stalled(&context.response_budget);
-    let routes = RequireLeader::new(context.node, EncodeInTurn(routes));
+    let routes = RequireLeader::new(context.leader_check, EncodeInTurn(routes));
     let services = Router::new(observe.layer(intake.layer(routes)), Gateway::new(&intake), pages);
     let handlers = Handlers { fast_path, services };
     let shutdown = async {

@@ -3,7 +3,7 @@
 use std::{error::Error as _, sync::Arc};
 
 use quorate_coord_machine::{AuthError, KvError};
-use quorate_runtime_tokio::{ProposeError, ReadError};
+use quorate_runtime_tokio::{ProposeError, ReadError, Stalled};
 use tonic::{Code, Status};
 use tracing::{error, warn};
 
@@ -72,6 +72,18 @@ pub(super) fn of_request(error: &KvError) -> Status {
 /// The request needs a leader and there is none.
 pub(super) fn no_leader() -> Status {
     Cause::NoLeader.mark(Status::unavailable(NO_LEADER))
+}
+
+/// Begins the text of a node that has stalled.
+pub(super) const STALLED: &str = "quorate: this node cannot keep up";
+
+pub(super) fn of_stall(stalled: Stalled) -> String {
+    match stalled {
+        Stalled::Store => format!("{STALLED}, because its disk has finished no write for several seconds"),
+        Stalled::StateMachine => {
+            format!("{STALLED}, because it is several seconds behind in applying its log")
+        }
+    }
 }
 
 /// The node has stopped serving.

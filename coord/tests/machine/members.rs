@@ -248,6 +248,26 @@ fn the_cluster_version_is_the_minimum_and_never_decreases() {
     assert_eq!(log.machine.version(), 7);
 }
 
+#[test]
+fn an_absent_standby_holds_up_no_version_and_survives_a_snapshot() {
+    const STAND_BY: i32 = 6;
+    const ABSENT: i32 = 7;
+    let mut log = Log::told(2);
+    for id in [1, 2] {
+        log.change(Change::Record(record(id, "", 5))).unwrap();
+    }
+    log.raft(&[ChangeOp::AddLearner(NodeId(3))]);
+    for id in [1, 2] {
+        log.change(Change::Record(record(id, "", NEWEST_VERSION))).unwrap();
+    }
+
+    for (kind, version) in [(STAND_BY, 5), (ABSENT, NEWEST_VERSION)] {
+        log.change(Change::Wish(MembershipWish { kind, id: 3, ..MembershipWish::default() })).unwrap();
+        assert_eq!(log.machine.version(), version);
+        assert_eq!(Machine::read_snapshot(&mut &snapshot(&log.machine)[..]).unwrap(), log.machine);
+    }
+}
+
 /// Returns a cluster of this version in which leases 1 to 1,200, with one key each, have just expired.
 fn after_mass_expiry(version: u32) -> Machine {
     let mut log = Log::told(1);

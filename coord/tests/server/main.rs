@@ -17,6 +17,7 @@ mod policy;
 mod single;
 mod snapshot;
 mod snapshot_repair;
+mod stalled;
 mod stuck_commits;
 mod support;
 mod tls;

@@ -17,7 +17,7 @@ async fn a_healthy_node_reports_its_version_and_health() {
         ("/health?serializable=true&exclude=NOSPACE", OK, r#"{"health":"true","reason":""}"#),
         ("/livez", OK, "ok\n"),
         ("/readyz", OK, "ok\n"),
-        ("/livez?verbose", OK, "[+]serializable_read ok\nok\n"),
+        ("/livez?verbose", OK, "[+]serializable_read ok\n[+]disk ok\nok\n"),
         (
             "/readyz?verbose",
             OK,

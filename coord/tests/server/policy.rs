@@ -1,7 +1,5 @@
 //! The fast path and tonic apply the same policy: each table of requests runs through both.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use http::Request;
 use prost::Message;
@@ -17,7 +15,7 @@ use tonic::{Code, Status, codec::CompressionEncoding::Gzip};
 
 use crate::{
     auth::enable_for_root,
-    support::{Served, alone, delete, get, limited, op, put, start, txn, within},
+    support::{Served, alone, delete, get, limited, op, put, start, txn, until, within},
 };
 
 const REQUIRE_LEADER: (&str, &str) = ("hasleader", "true");
@@ -153,20 +151,41 @@ async fn calls_that_require_a_leader_fail_without_one() {
     served.kv().await.range(get("a")).await.unwrap();
     network.isolate(NodeId(1));
     within(served.node.until(|progress| progress.leadership.leader.is_none())).await.unwrap();
+
+    // An election must fail no request, so the refusals begin only later.
+    until("the node gives up on an election", async || {
+        let mut status = tonic::Request::new(StatusRequest {});
+        status.metadata_mut().insert(REQUIRE_LEADER.0, REQUIRE_LEADER.1.parse().unwrap());
+        served
+            .maintenance()
+            .await
+            .status(status)
+            .await
+            .is_err_and(|it| it.message() == "etcdserver: no leader")
+    })
+    .await;
+
     let refused = |call: Call| (call.with(REQUIRE_LEADER), Code::Unavailable, "etcdserver: no leader");
     // The requests never end, so the answer cannot come from a proposal that timed out.
     check(served, valid().map(|call| refused(Call { ends: false, ..call }))).await;
     let [stale_read, ..] = valid();
     check(served, [refused(stale_read.clone()), (stale_read.with(("hasleader", "false")), Code::Ok, "")])
         .await;
+}
 
-    let mut status = tonic::Request::new(StatusRequest {});
-    status.metadata_mut().insert(REQUIRE_LEADER.0, REQUIRE_LEADER.1.parse().unwrap());
-    status.set_timeout(Duration::from_secs(10));
-    assert_eq!(
-        served.maintenance().await.status(status).await.unwrap_err().message(),
-        "etcdserver: no leader"
-    );
+#[tokio::test]
+async fn a_call_that_requires_a_leader_is_admitted_during_an_election() {
+    let (network, nodes) = start(3).await;
+    let served = &nodes[&1];
+    let mut kv = served.kv().await;
+    kv.range(get("a")).await.unwrap();
+    network.isolate(NodeId(1));
+    within(served.node.until(|progress| progress.leadership.leader.is_none())).await.unwrap();
+
+    // A stale read shows that the call is admitted, without waiting for a leader.
+    let mut request = tonic::Request::new(RangeRequest { serializable: true, ..get("a") });
+    request.metadata_mut().insert(REQUIRE_LEADER.0, REQUIRE_LEADER.1.parse().unwrap());
+    kv.range(request).await.unwrap();
 }
 
 #[tokio::test]

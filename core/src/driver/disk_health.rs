@@ -8,6 +8,9 @@ use core::time::Duration;
 use crate::{Instant, Membership, RoleKind, WriteSeq};
 
 /// Tracks whether a leader's outstanding writes make progress, for a driver that writes on another thread.
+///
+/// [`DiskHealth::poll`] gives up leadership even if every member's store is as slow. A [`Driver`](super::Driver) first asks
+/// whether another member is better.
 #[derive(Debug)]
 pub struct DiskHealth {
     /// How long a leader's store may make no progress, in µs.
@@ -48,6 +51,20 @@ impl DiskHealth {
         self.response = Response::None;
         let before = core::mem::replace(&mut self.since, (seq < self.sent).then_some(now));
         before.map(|since| now.since(since))
+    }
+
+    /// Returns how long writes have been outstanding without progress, in µs.
+    pub(super) fn waited(&self, now: Instant) -> u64 {
+        self.since.map_or(0, |since| now.since(since))
+    }
+
+    pub(super) const fn is_stall(&self, waited: u64) -> bool {
+        waited >= self.timeout
+    }
+
+    /// Like [`DiskHealth::waited`], if that makes a stall.
+    pub(super) fn stalled_for(&self, now: Instant) -> Option<u64> {
+        Some(self.waited(now)).filter(|waited| self.is_stall(*waited))
     }
 
     /// Returns when the store will count as stalled.

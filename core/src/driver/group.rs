@@ -1,16 +1,24 @@
 //! [`GroupRules`]: the rules around one group's core, and the order in which they run.
 
 use alloc::collections::BTreeSet;
-use core::{num::NonZeroU64, time::Duration};
+use core::{mem::take, num::NonZeroU64, time::Duration};
 
-use super::{DiskHealth, Failover, FirstVote, Screen, StateMismatch};
+use super::{
+    DiskHealth, Failover, FirstVote, Screen, StateMismatch,
+    fitness::{Report, Stall},
+    micros,
+    succession::{Advantage, Own, Succession},
+};
 use crate::{
-    Action, Body, Event, Index, Input, Instant, Message, NodeId, Raft, Reason, Receipt, Rejected, Term,
-    Token, Write,
+    Action, Body, Event, Index, Input, Instant, Message, NodeId, Raft, Reason, Receipt, Rejected, RoleKind,
+    Term, Token, Write,
 };
 
-/// The token of a leadership transfer that a stalled store has caused.
-pub const STALL_TOKEN: Token = Token(u64::MAX);
+/// The token of a leadership transfer to a member that is better.
+pub const HANDOVER_TOKEN: Token = Token(u64::MAX);
+
+/// The candidate and a voter each store a vote, which may wait for an earlier write.
+const WRITES_PER_ELECTION: u64 = 4;
 
 /// A tick that is later than this, in µs, means that the process was paused or starved. Messages may then still be in
 /// the sockets, so they get [`GRACE`] to arrive. Otherwise every pause would depose a leader whose heartbeats had
@@ -80,23 +88,25 @@ pub enum Notice {
         /// An index that it lacks.
         missing: Index,
     },
-    /// The leader's store has stalled, so it gives up leadership.
-    Stalled {
-        /// The time without progress.
-        stalled: Duration,
-        /// The chosen successor.
-        to: Option<NodeId>,
-        /// Whether a transfer has started. Otherwise it steps down.
-        is_transferring: bool,
+    /// Send this report. It may be lost.
+    Report {
+        /// The recipient.
+        to: NodeId,
+        /// The report.
+        report: Report,
     },
-    /// A leader with a stalled store has stepped down without a successor.
-    SteppedDown {
-        /// Why no transfer could start. `None` if one started and timed out.
-        why: Option<Rejected>,
+    /// The leader has begun a transfer to a member that is better.
+    HandingOver {
+        /// The successor.
+        to: NodeId,
+        /// In what respect it is better.
+        why: Advantage,
     },
+    /// A leader that has stalled could not transfer leadership to a better member, and has stepped down.
+    SteppedDown,
 }
 
-/// The rules for one group: lost state, the first vote, failover and disk health.
+/// The rules for one group: lost state, the first vote, failover and succession.
 ///
 /// [`Driver`](super::Driver) and the tokio runtime both use this type. Messages, reachability, receipts and ticks go
 /// through it, and it sees the core's writes and events. All other inputs go to the core directly.
@@ -106,6 +116,9 @@ pub struct GroupRules {
     first_vote: FirstVote,
     failover: Failover,
     disk: DiskHealth,
+    succession: Succession,
+    /// A stall has caused the transfer that is running.
+    is_leaving_stall: bool,
     /// Peers that the transport has lost and that have sent nothing since.
     unreachable: BTreeSet<NodeId>,
     /// If set, heartbeats are due at multiples of this, in µs.
@@ -126,6 +139,8 @@ impl GroupRules {
             first_vote: FirstVote::new(raft, raft.config().heartbeat_interval),
             failover: Failover::default(),
             disk: DiskHealth::new(disk_stall_timeout),
+            succession: Succession::default(),
+            is_leaving_stall: false,
             unreachable: BTreeSet::new(),
             heartbeat_grid: None,
             grace_until: None,
@@ -136,6 +151,11 @@ impl GroupRules {
     /// Delays each heartbeat to a multiple of `grid` µs, so that those of several groups are sent together.
     pub const fn align_heartbeats(&mut self, grid: Option<NonZeroU64>) {
         self.heartbeat_grid = grid;
+    }
+
+    /// Sets how much this node wants to lead. It takes over from a leader with a lower preference.
+    pub const fn prefer(&mut self, preference: u8) {
+        self.succession.preference = preference;
     }
 
     /// Ends the early campaigns, for a node that is stopping.
@@ -192,6 +212,20 @@ impl GroupRules {
         }
     }
 
+    /// Takes a member's report. With `declines`, this node's reply says that it must not lead.
+    pub fn receive_report(
+        &mut self,
+        raft: &Raft,
+        now: Instant,
+        (from, report): (NodeId, Report),
+        declines: bool,
+        mut notify: impl FnMut(Notice),
+    ) {
+        self.succession.declines = declines;
+        let own = Own { raft, now, disk: &self.disk, unreachable: &self.unreachable };
+        self.succession.receive(own, from, report, |to, report| notify(Notice::Report { to, report }));
+    }
+
     /// Reports that the transport has lost `peer`.
     pub fn unreachable(&mut self, core: &mut impl Core, now: Instant, peer: NodeId) {
         self.unreachable.insert(peer);
@@ -212,6 +246,19 @@ impl GroupRules {
         }
     }
 
+    /// Reports that `peer` has stopped answering, although its connection is open. That matters only for a leader.
+    pub fn silent(&mut self, core: &mut impl Core, now: Instant, peer: NodeId) {
+        // On a slow store, an election would outlast its timeouts. That is too much to pay for a suspicion.
+        let write = self.succession.gauges.slowest_write().max(self.disk.waited(now));
+        let is_harmless =
+            write.saturating_mul(WRITES_PER_ELECTION) < micros(core.raft().config().election_timeout);
+
+        if is_harmless && self.failover.ended(core.raft(), now, peer) {
+            self.unreachable(core, now, peer);
+            suggest(core, now, Input::ForgetLeader);
+        }
+    }
+
     /// Steps the core with a receipt. Returns how long the store had been busy with it, in µs.
     ///
     /// # Errors
@@ -224,6 +271,7 @@ impl GroupRules {
         receipt: Receipt,
     ) -> Result<Option<u64>, Rejected> {
         let took = self.disk.persisted(receipt.seq(), now);
+        self.succession.gauges.last_write = took;
         core.step(now, Input::Persisted(receipt)).map(|()| took)
     }
 
@@ -236,7 +284,7 @@ impl GroupRules {
         }
 
         // This comes before the tick, so that a transfer that the tick aborts is not taken for the one that it starts.
-        self.check_disk(core, now, &mut notify);
+        self.check_succession(core, now, &mut notify);
         if due.is_some() {
             suggest(core, now, Input::Tick);
         }
@@ -258,7 +306,7 @@ impl GroupRules {
     /// Reacts to an event of the core.
     pub fn event(&mut self, core: &mut impl Core, now: Instant, event: &Event, notify: impl FnMut(Notice)) {
         if matches!(event, Event::Transfer { to: None }) {
-            self.step_down_if_stalled(core, now, None, notify);
+            self.transfer_ended(core, now, notify);
         }
     }
 
@@ -269,8 +317,14 @@ impl GroupRules {
             return self.grace_until;
         }
         let campaigns = [self.first_vote.deadline(), self.failover.deadline()];
-        let others = [self.core_deadline(raft), self.disk.deadline(raft.role()), self.screen.deadline()];
+        let others = [self.core_deadline(raft), self.succession.deadline(), self.screen.deadline()];
         campaigns.into_iter().filter(|_| self.campaigns_early).chain(others).flatten().min()
+    }
+
+    /// Returns what has stalled on this node, as of the last tick.
+    #[must_use]
+    pub fn stall(&self, raft: &Raft, now: Instant) -> Option<Stall> {
+        self.succession.stall(Own { raft, now, disk: &self.disk, unreachable: &self.unreachable })
     }
 
     /// Returns the screen, which holds the commit hint.
@@ -317,35 +371,34 @@ impl GroupRules {
         let is_reachable = |peer| !self.unreachable.contains(&peer);
         let after_start = self.first_vote.poll(core.raft(), now, is_reachable);
         let after_failure = self.failover.poll(core.raft(), now, is_reachable);
-        if after_start || after_failure {
+        if after_start || (after_failure && self.succession.applies_in_time(core.raft(), now)) {
             suggest(core, now, Input::Campaign);
         }
     }
 
-    /// Gives up leadership if the store has stalled.
-    fn check_disk(&mut self, core: &mut impl Core, now: Instant, mut notify: impl FnMut(Notice)) {
+    /// Hands leadership over if another member is clearly better.
+    fn check_succession(&mut self, core: &mut impl Core, now: Instant, mut notify: impl FnMut(Notice)) {
         let raft = core.raft();
-        let Some(stalled) = self.disk.poll(now, raft.role(), raft.membership()) else { return };
-        let to = self.successor(raft);
-        let transfer = core.step(now, Input::TransferLeadership { token: STALL_TOKEN, to });
-        notify(Notice::Stalled { stalled, to, is_transferring: transfer.is_ok() });
+        if raft.transfer.is_some() || raft.is_stopped() {
+            return self.succession.postpone(raft, now);
+        }
 
-        if let Err(why) = transfer {
-            self.step_down_if_stalled(core, now, Some(why), notify);
+        let own = Own { raft, now, disk: &self.disk, unreachable: &self.unreachable };
+        let send = |to, report| notify(Notice::Report { to, report });
+        let Some((to, why)) = self.succession.poll(own, send) else { return };
+
+        if core.step(now, Input::TransferLeadership { token: HANDOVER_TOKEN, to: Some(to) }).is_ok() {
+            self.is_leaving_stall = why <= Advantage::StateMachineWorks;
+            notify(Notice::HandingOver { to, why });
         }
     }
 
-    /// Steps down if a stalled store caused the transfer that has failed.
+    /// Steps down after a transfer that has failed, if a stall has caused it and still lasts.
     #[cold]
-    fn step_down_if_stalled(
-        &mut self,
-        core: &mut impl Core,
-        now: Instant,
-        why: Option<Rejected>,
-        mut notify: impl FnMut(Notice),
-    ) {
-        if self.disk.transfer_ended(core.raft().role()) {
-            notify(Notice::SteppedDown { why });
+    fn transfer_ended(&mut self, core: &mut impl Core, now: Instant, mut notify: impl FnMut(Notice)) {
+        let has_failed = take(&mut self.is_leaving_stall) && core.raft().role() == RoleKind::Leader;
+        if has_failed && self.stall(core.raft(), now).is_some() {
+            notify(Notice::SteppedDown);
             suggest(core, now, Input::StepDown);
         }
     }

@@ -28,6 +28,7 @@
 //! | `snapshotter` | Takes and transfers snapshots | |
 //! | `watchdog` | Warns of jobs that do not end | |
 //! | `group` | The order of the rules for one group | the tokio runtime |
+//! | `succession`, `fitness` | Moves leadership to a member that is clearly better | the tokio runtime |
 //! | `compaction` | Removes the log behind a snapshot | the tokio runtime |
 //! | `machine` | The calls on a state machine | the tokio runtime |
 
@@ -39,6 +40,7 @@ mod disk_health;
 mod error;
 mod failover;
 mod first_vote;
+mod fitness;
 mod group;
 mod history;
 mod io;
@@ -54,6 +56,7 @@ mod snapshot_job;
 mod snapshots;
 mod snapshotter;
 mod store_job;
+mod succession;
 mod turns;
 mod vote_gate;
 mod watchdog;
@@ -83,14 +86,17 @@ pub mod internal {
         applier::MachineWork,
         compaction::Compaction,
         error::chain,
-        group::{Core, GroupRules, Notice, STALL_TOKEN},
+        fitness::{Report, Stall},
+        group::{Core, GroupRules, HANDOVER_TOKEN, Notice},
         history::CHECKPOINT_DELAY,
         io::applied,
         links::begin_run,
         machine::{RestoreCheck, apply_entry, check_restore, resume_point, serialize},
         node::{NodeRules, Start},
+        packet::is_greeting,
         snapshot_job::Reader,
         store_job::StoreWork,
+        succession::Advantage,
     };
 }
 

@@ -10,7 +10,7 @@ use super::{
     Action, ApplyJob, Error, Finished, History, Input, Options, Packet, Screen, SnapshotJob, StateMismatch,
     Warning,
     applier::MachineWork,
-    group::{Core, GroupRules, Notice, STALL_TOKEN, suggest},
+    group::{Core, GroupRules, HANDOVER_TOKEN, Notice, suggest},
     io::JobResult,
     links::{LinkEvent, Links, Refusal},
     micros,
@@ -18,6 +18,7 @@ use super::{
     snapshot_job::Reader,
     snapshotter::{Snapshotter, Step},
     store_job::{StoreQueue, StoreWork},
+    succession::Advantage,
     watchdog::Watchdog,
 };
 use crate::{
@@ -99,6 +100,8 @@ impl NodeRules {
         let config = &options.config;
         let screen = Screen::new(config.id, start.recovered, start.commit_hint);
         let stall_timeout = options.disk_stall_timeout.unwrap_or(config.election_timeout);
+        let mut rules = GroupRules::new(raft, screen, stall_timeout);
+        rules.prefer(options.leader_preference);
 
         let mut links = Links::new(options, start.history);
         links.set_members(raft.membership());
@@ -107,7 +110,7 @@ impl NodeRules {
             id: config.id,
             run: options.run,
             group: config.group,
-            rules: GroupRules::new(raft, screen, stall_timeout),
+            rules,
             links,
             store: StoreQueue::new(options.run, config.group),
             snapshots: Snapshotter::new(options.snapshots, start.recovered, start.snapshot_bytes),
@@ -251,6 +254,11 @@ impl NodeRules {
             _ if !is_linked => return self.want_link(from),
             Control::Chunk(chunk) => self.snapshots.chunk(core.raft(), from, chunk),
             Control::Wanted(wanted) => self.snapshots.wanted(core.raft(), from, wanted),
+            Control::Report(report) => {
+                let notices = &mut self.notices;
+                self.rules.receive_report(core.raft(), now, (from, report), false, |it| notices.push(it));
+                return self.handle_notices(core, now);
+            }
         };
         self.take_steps(core, now, step);
     }
@@ -323,13 +331,15 @@ impl NodeRules {
                 Notice::Rejected { .. } => {}
                 // So can a follower that falls silent after one. A follower that has lost entries stops by itself.
                 Notice::Regression { .. } => {}
-                Notice::Stalled { stalled, .. } => {
-                    self.warn(format!(
-                        "the store has made no progress for {stalled:?}: giving up leadership"
-                    ));
+                Notice::Report { to, report } => {
+                    self.send(to, Payload::Control(Box::new(Control::Report(report))));
+                }
+                Notice::HandingOver { why: Advantage::Preference, .. } => {}
+                Notice::HandingOver { to, why } => {
+                    self.warn(format!("handing leadership to node {to}, because {}", why.describe()));
                 }
                 // The core reports the change of role.
-                Notice::SteppedDown { .. } => {}
+                Notice::SteppedDown => {}
             }
         }
         self.wake();
@@ -358,7 +368,7 @@ impl NodeRules {
 
     fn resolve(&mut self, tokens: Tokens, outcome: Outcome) {
         match outcome {
-            _ if tokens == Tokens::one(STALL_TOKEN) => {}
+            _ if tokens == Tokens::one(HANDOVER_TOKEN) => {}
             // The state machine may be on another thread, and behind.
             Outcome::Read { index } if index > self.applied => self.reads.push((index, tokens)),
             Outcome::Read { .. }

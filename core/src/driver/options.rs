@@ -23,9 +23,12 @@ pub struct Options {
     pub run: u64,
     /// When to take snapshots, and how much of the log to keep.
     pub snapshots: SnapshotRules,
-    /// A leader gives up leadership once its store has made no progress for this long, which must be at least a heartbeat
-    /// interval. The default, `None`, means one election timeout.
+    /// Once a leader's store has made no progress for this long, it hands over to a member whose store works. This must be
+    /// at least a heartbeat interval. The default, `None`, means one election timeout.
     pub disk_stall_timeout: Option<Duration>,
+    /// A voter takes over from a leader with a lower preference, once it has been as good for ten election timeouts.
+    /// Default 0.
+    pub leader_preference: u8,
 }
 
 impl Options {
@@ -38,6 +41,7 @@ impl Options {
             run,
             snapshots: SnapshotRules::default(),
             disk_stall_timeout: None,
+            leader_preference: 0,
         }
     }
 

@@ -13,7 +13,7 @@ use alloc::{boxed::Box, string::String, vec::Vec};
 use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 
-use super::{History, options::MAX_CLUSTER_NAME};
+use super::{History, fitness::Report, options::MAX_CLUSTER_NAME};
 use crate::{
     Body, Index, Message, NodeId, SnapshotInfo, Term,
     wire::{self, DecodeError},
@@ -61,6 +61,13 @@ pub(super) enum Control {
     Greeting(Greeting),
     Chunk(Chunk),
     Wanted(Wanted),
+    Report(Report),
+}
+
+/// Returns whether `packet` introduces its sender's run.
+#[must_use]
+pub fn is_greeting(packet: &Packet) -> bool {
+    matches!(&packet.payload, Payload::Control(control) if matches!(**control, Control::Greeting(_)))
 }
 
 /// Introduces a run to a peer.
@@ -185,7 +192,7 @@ impl Chunk {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct ControlRecord {
-    #[prost(oneof = "Kind", tags = "1, 2, 3")]
+    #[prost(oneof = "Kind", tags = "1, 2, 3, 4")]
     kind: Option<Kind>,
 }
 
@@ -197,6 +204,8 @@ enum Kind {
     Chunk(ChunkRecord),
     #[prost(message, tag = "3")]
     Wanted(Wanted),
+    #[prost(message, tag = "4")]
+    Report(Report),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -229,6 +238,7 @@ impl ControlRecord {
                 })
             }
             Control::Wanted(wanted) => Kind::Wanted(*wanted),
+            Control::Report(report) => Kind::Report(*report),
         };
         Self { kind: Some(kind) }
     }
@@ -249,6 +259,7 @@ impl ControlRecord {
                 Ok(Control::Chunk(Chunk { term, info, offset, data }))
             }
             Kind::Wanted(wanted) => Ok(Control::Wanted(wanted)),
+            Kind::Report(report) => Ok(Control::Report(report)),
         }
     }
 }

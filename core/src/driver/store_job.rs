@@ -77,13 +77,14 @@ impl StoreWork {
         if let Some(hint) = self.hint {
             store.set_commit_hint(self.group, hint);
         }
-        if !self.writes.is_empty() {
-            store.commit(&self.writes).map_err(Error::store)?;
-            self.open_installed(store)?;
-        }
-        if let Some(metadata) = &self.metadata {
-            store.set_metadata(metadata).map_err(Error::store)?;
-        }
+        let committed = match &self.metadata {
+            Some(metadata) => store.commit_with_metadata(&self.writes, metadata),
+            None if self.writes.is_empty() => Ok(()),
+            None => store.commit(&self.writes),
+        };
+        committed.map_err(Error::store)?;
+        self.open_installed(store)?;
+
         if self.settles {
             store.settle().map_err(Error::store)?;
         }

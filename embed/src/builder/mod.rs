@@ -43,6 +43,8 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
         client_urls: Vec::new(),
         join_only: false,
         max_learners: 1,
+        voters: None,
+        forget_after: None,
         priority: 0,
         propose_timeout: Duration::from_secs(30),
         max_command_bytes: None,
@@ -75,6 +77,8 @@ pub struct Builder {
     client_urls: Vec<String>,
     join_only: bool,
     max_learners: usize,
+    voters: Option<usize>,
+    forget_after: Option<Duration>,
     priority: u8,
     propose_timeout: Duration,
     max_command_bytes: Option<usize>,
@@ -152,6 +156,22 @@ impl Builder {
         self
     }
 
+    /// Sets how many members should vote, at least three. Nodes that join beyond that become *standbys*: they serve every
+    /// call, and take the seat of a voter that has been silent for five election timeouts. By default, every node votes.
+    ///
+    /// The leader's setting counts, so give all nodes the same. It demotes no voter that keeps up.
+    pub const fn voters(mut self, count: usize) -> Self {
+        self.voters = Some(count);
+        self
+    }
+
+    /// Removes a [standby](Builder::voters) that one leader has not heard from for this long, and for at least 30 election
+    /// timeouts. That is final: the node can return only with an empty directory. By default, standbys are kept.
+    pub const fn forget_after(mut self, silence: Duration) -> Self {
+        self.forget_after = Some(silence);
+        self
+    }
+
     /// Limits the number of [learners](Node::add_learner) while this node leads. Default 1.
     pub const fn max_learners(mut self, count: usize) -> Self {
         self.max_learners = count;
@@ -165,8 +185,8 @@ impl Builder {
         self
     }
 
-    /// Sets the election timeout. The cluster replaces a leader that has gone silent in one to two of them, and one
-    /// whose process has ended at once. Default 1 s.
+    /// Sets the election timeout. The cluster replaces a leader within two of them, and at once if its process has
+    /// ended or it answers no pings. Default 1 s.
     pub const fn election_timeout(mut self, timeout: Duration) -> Self {
         self.config.election_timeout = timeout;
         self

@@ -3,7 +3,7 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use quorate_runtime_tokio::SnapshotLimits;
+use quorate_runtime_tokio::{Resend, SnapshotLimits};
 
 use super::{Builder, skips::Skips};
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
     env::{BoxedFuture, Environment, build},
     error::{Error, Result},
     format::envelope,
-    members::control::RegistryType,
+    members::control::{RegistryType, Seats},
     node::{CheckPolicy, Guard, Limits, Options, entry_overhead},
     problem::record_panic_locations,
     replica::{Checks, PROTOCOL, Release},
@@ -143,7 +143,7 @@ impl Plan {
     pub(super) fn tune(&self, raft: RaftBuilder, monitor: &Arc<Monitor>, guard: Arc<Guard>) -> RaftBuilder {
         let raft = raft.leader_preference(self.builder.priority).max_snapshot_speedup(self.snapshot_speedup);
         let patience = self.options.policy.tick * ABANDON_TICKS;
-        let raft = raft.guard_snapshots(guard).abandon_state_machine_after(patience);
+        let raft = raft.guard_snapshots(guard).abandon_state_machine_after(patience).resend(Resend::ByCaller);
 
         // The commands of a hand-written state machine may look like envelopes.
         if !self.options.kind.is_typed() {
@@ -223,6 +223,11 @@ impl Builder {
                     .into(),
             );
         }
+        if let Some(voters) = self.voters.filter(|voters| *voters < 3) {
+            return Err(format!(
+                "the number of voters is {voters}, but must be at least 3 to survive a failure"
+            ));
+        }
         Ok(Settings {
             advertise,
             peers,
@@ -230,6 +235,11 @@ impl Builder {
             client_urls: self.client_urls.clone(),
             join_only: self.join_only,
             max_learners: self.max_learners,
+            seats: Seats {
+                voters: self.voters.unwrap_or(usize::MAX),
+                forget_after: self.forget_after,
+                election_timeout: self.config.election_timeout,
+            },
             config: self.config.clone(),
             version,
             restore: self.restore.clone(),

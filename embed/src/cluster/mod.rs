@@ -54,7 +54,7 @@ use tracing::{info, warn};
 use crate::{
     env::Health,
     error::{Error, Result},
-    members::Record,
+    members::{Record, control::Seats},
 };
 use address::Address;
 
@@ -100,6 +100,7 @@ pub(crate) struct Settings {
     pub(crate) client_urls: Vec<String>,
     pub(crate) join_only: bool,
     pub(crate) max_learners: usize,
+    pub(crate) seats: Seats,
     pub(crate) config: NodeConfig,
     /// The [`Record::version`] of this node's release.
     pub(crate) version: u32,
@@ -198,6 +199,11 @@ impl Settings {
             client_urls: Vec::new(),
             join_only: false,
             max_learners: 1,
+            seats: Seats {
+                voters: usize::MAX,
+                forget_after: None,
+                election_timeout: NodeConfig::default().election_timeout,
+            },
             config: NodeConfig::default(),
             version: 2,
             restore: None,

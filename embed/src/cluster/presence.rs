@@ -35,7 +35,6 @@ pub(super) trait Sponsor: Send + Sync {
     fn has_leader(&self) -> bool;
     fn is_sole_voter(&self) -> bool;
     fn commit(&self) -> u64;
-    fn applied(&self) -> u64;
     fn is_connected(&self, id: u64) -> bool;
     /// Returns whether a recent sample says that member `id` was removed, and that no member has `address`.
     fn was_removed(&self, id: u64, address: &Address) -> bool;

@@ -149,9 +149,6 @@ pub(super) struct Status {
     /// It has yet to open its store, and knows of no other member, so it may be about to serve alone.
     #[prost(bool, tag = "20")]
     pub(super) is_opening: bool,
-    /// The last entry that it has applied, like `commit`.
-    #[prost(uint64, tag = "21")]
-    pub(super) applied: u64,
 }
 
 /// What decides between two clusters that have met.

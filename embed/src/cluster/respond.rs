@@ -143,7 +143,6 @@ fn status(settings: &Settings, inner: &Inner) -> Status {
             has_leader: sponsor.as_ref().is_some_and(|sponsor| sponsor.has_leader()),
             standing: inner.standing(),
             commit: sponsor.as_ref().map_or(0, |sponsor| sponsor.commit()),
-            applied: sponsor.as_ref().map_or(0, |sponsor| sponsor.applied()),
             ..status
         },
     }
@@ -180,10 +179,6 @@ mod tests {
         }
 
         fn commit(&self) -> u64 {
-            1
-        }
-
-        fn applied(&self) -> u64 {
             1
         }
 

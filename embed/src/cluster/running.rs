@@ -70,6 +70,7 @@ impl AnyMember {
             Options::new(state.cluster, known.clone(), transport.clone().map_or(Peers::None, Peers::Managed));
         options.max_learners = presence.settings.max_learners;
         options.is_admitted = true;
+        options.seats = Some(presence.settings.seats);
         let had_published = state.member(state.id).is_some_and(|own| own.version > 0);
         options.cached = state.members;
         keep_addresses(&mut options, presence);

@@ -51,10 +51,6 @@ impl Sponsor for Admission {
         self.client.node.progress().borrow().commit.0
     }
 
-    fn applied(&self) -> u64 {
-        self.client.node.progress().borrow().applied.0
-    }
-
     fn is_connected(&self, id: u64) -> bool {
         self.transport.links().contains(&(NodeId(id), Link::Up))
     }
@@ -114,7 +110,10 @@ impl Admission {
             return Err(format!("another node is running at the advertised address {address}").into());
         }
 
-        let (mut reserved, mut kind) = (None, Kind::Add);
+        // Raft would promote the node even if it should take a seat over, or stand by.
+        let has_standbys = client.inspect(|registry| registry.has_standbys()).await?;
+        let mut kind = if has_standbys { Kind::Join } else { Kind::Add };
+        let mut reserved = None;
         let holders: Vec<&Record> = list.members.iter().filter(|member| address.belongs_to(member)).collect();
         for holder in &holders {
             let id = NodeId(holder.id);
@@ -122,7 +121,8 @@ impl Admission {
             if id == node.id() || self.is_connected(id.0) {
                 return Err(format!("node {id} was last at {address}, and is still connected").into());
             }
-            let is_joining = raft.joining().contains(&id) || list.joining.contains(&id.0);
+            let is_joining = raft.joining().contains(&id)
+                || list.joining.iter().chain(&list.standbys).any(|it| *it == id.0);
             if raft.learners().contains(&id) && !is_joining {
                 kind = Kind::AddLearner;
             }

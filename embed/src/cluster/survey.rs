@@ -56,12 +56,6 @@ impl Survey {
         statuses.first().map(|status| Index(status.commit)).filter(|commit| commit.0 > 0)
     }
 
-    /// Returns how far the other members that answer have applied the log.
-    pub(crate) async fn applied(&self) -> Vec<(NodeId, Index)> {
-        let statuses = self.ask(self.connected(|id, address| self.0.may_contact(id, address))).await;
-        statuses.iter().map(|status| (NodeId(status.id), Index(status.applied))).collect()
-    }
-
     /// Returns a random number from the node's environment.
     pub(crate) fn random(&self) -> u64 {
         self.0.random()

@@ -28,6 +28,8 @@ impl MemberList {
             pending: None,
             outcomes: Vec::new(),
             joining: Vec::new(),
+            standbys: Vec::new(),
+            absent: Vec::new(),
         }
     }
 
@@ -35,6 +37,13 @@ impl MemberList {
     #[must_use]
     pub const fn version(&self) -> u32 {
         if self.raised_version > FIRST_VERSION { self.raised_version } else { FIRST_VERSION }
+    }
+
+    /// Returns whether the list has anything that release 0.1.2 cannot store.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn has_marks(&self) -> bool {
+        !self.joining.is_empty() || !self.standbys.is_empty()
     }
 
     /// Updates the list to match the Raft membership that was committed at `index`.
@@ -95,6 +104,8 @@ impl MemberList {
             pending,
             outcomes,
             joining,
+            standbys,
+            absent,
         } = self;
         let valid_member = |member: &Record| {
             (1..*next_id).contains(&member.id)
@@ -103,7 +114,7 @@ impl MemberList {
         };
         let valid_request = |request: &Request| {
             (1..=*requests).contains(&request.number)
-                && request.kind() != Kind::Unknown
+                && !matches!(request.kind(), Kind::Unknown | Kind::StandBy | Kind::Absent)
                 && (1..*next_id).contains(&request.id)
                 && is_ascending(&request.peer_urls)
         };
@@ -118,7 +129,8 @@ impl MemberList {
             && outcomes.len() <= OUTCOMES
             && outcomes.is_sorted_by(|a, b| a.number < b.number)
             && outcomes.iter().all(valid_outcome)
-            && joining.iter().all(|id| members.iter().any(|member| member.id == *id))
+            && joining.iter().chain(standbys).all(|id| members.iter().any(|member| member.id == *id))
+            && absent.iter().all(|id| standbys.contains(id))
     }
 
     fn adopt(&mut self, raft: &RaftMembers) {
@@ -142,6 +154,8 @@ impl MemberList {
             self.complete(Outcome { number, ..Outcome::default() });
         }
         self.joining.retain(|id| raft.learners.contains(id));
+        self.standbys.retain(|id| raft.learners.contains(id) || raft.voters.contains(id));
+        self.absent.retain(|id| self.standbys.contains(id));
         self.raise_version();
     }
 
@@ -193,6 +207,7 @@ impl MemberList {
             Kind::Unknown => {
                 return Err(MembershipError::Invalid("unknown kind of membership request".into()));
             }
+            Kind::StandBy | Kind::Absent => return self.mark(request.id, request.kind() == Kind::Absent),
             Kind::Promote | Kind::Remove => {
                 request.peer_urls.clear();
                 self.member_mut(request.id)?;
@@ -216,6 +231,18 @@ impl MemberList {
         let receipt = Receipt { number: request.number, id: request.id };
         self.pending = Some(request);
         Ok(receipt)
+    }
+
+    fn mark(&mut self, id: u64, is_absent: bool) -> Result<Receipt, MembershipError> {
+        self.member_mut(id)?;
+        for ids in [&mut self.joining, &mut self.standbys, &mut self.absent] {
+            ids.retain(|other| *other != id);
+        }
+
+        self.standbys.push(id);
+        self.absent.extend(is_absent.then_some(id));
+        self.raise_version();
+        Ok(Receipt { number: 0, id })
     }
 
     fn complete(&mut self, outcome: Outcome) {
@@ -244,9 +271,14 @@ impl MemberList {
         }
     }
 
-    /// Raises the version to the newest format that all members have reported.
+    /// Raises the version to the newest format that all members have reported, except for absent ones.
     fn raise_version(&mut self) {
-        let common = self.members.iter().map(|member| member.version).min();
+        let common = self
+            .members
+            .iter()
+            .filter(|member| !self.absent.contains(&member.id))
+            .map(|member| member.version)
+            .min();
         if let Some(version) = common.filter(|version| *version > self.version()) {
             self.raised_version = version;
         }
@@ -272,7 +304,7 @@ impl RaftMembers {
 fn is_satisfied(request: &Request, raft: &RaftMembers) -> bool {
     let (voter, learner) = (raft.voters.contains(&request.id), raft.learners.contains(&request.id));
     match request.kind() {
-        Kind::Unknown => false,
+        Kind::Unknown | Kind::StandBy | Kind::Absent => false,
         Kind::Add | Kind::AddLearner | Kind::Join => voter || learner,
         Kind::Promote => voter,
         Kind::Remove => !voter && !learner,
@@ -315,6 +347,8 @@ mod tests {
             next_id: 5,
             members: vec![member(1, &["a", "b"]), member(3, &[])],
             joining: Vec::new(),
+            standbys: Vec::new(),
+            absent: Vec::new(),
             requests: 4,
             pending: Some(Request { number: 4, kind: Kind::Remove.into(), id: 3, peer_urls: vec![] }),
             outcomes: [2, 3].map(|number| Outcome { number, ..Outcome::default() }).into(),

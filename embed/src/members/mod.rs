@@ -62,6 +62,12 @@ pub trait Registry: StateMachine<Command = Bytes> {
         false
     }
 
+    /// Returns whether every member's release knows [`Kind::Join`] and standbys.
+    #[doc(hidden)]
+    fn has_standbys(&self) -> bool {
+        false
+    }
+
     /// Returns whether the learner `id` has shown that its state is right, so that it may be promoted.
     #[doc(hidden)]
     fn may_vote(&self, _id: u64) -> bool {

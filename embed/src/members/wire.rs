@@ -31,6 +31,12 @@ pub struct MemberList {
     /// The learners that were added by [`Kind::Join`], and wait for their promotion.
     #[prost(uint64, repeated, tag = "9")]
     pub(crate) joining: Vec<u64>,
+    /// The members that get a vote when one is free, unless they have one. A voter is listed here before it is demoted.
+    #[prost(uint64, repeated, tag = "10")]
+    pub(crate) standbys: Vec<u64>,
+    /// The standbys that do not answer. An upgrade does not wait for them.
+    #[prost(uint64, repeated, tag = "11")]
+    pub(crate) absent: Vec<u64>,
 }
 
 /// What is known about one member.
@@ -148,6 +154,13 @@ pub enum Kind {
     /// 0.1.2 and older reject such a request.
     #[doc(hidden)]
     Join = 5,
+    /// Marks a member as a standby. This takes effect at once, and needs
+    /// [standbys](super::Registry::has_standbys).
+    #[doc(hidden)]
+    StandBy = 6,
+    /// Likewise, marks a member as a standby that has long been silent.
+    #[doc(hidden)]
+    Absent = 7,
 }
 
 /// How a [`Request`] ended.

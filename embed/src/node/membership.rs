@@ -27,8 +27,10 @@ pub struct MemberInfo {
     pub name: String,
     /// Where peers reach the member, as `host:port`.
     pub address: Option<String>,
-    /// `false` for a learner.
+    /// `false` for a learner or a standby.
     pub is_voter: bool,
+    /// Whether it has no vote now, and gets one [when a seat is free](crate::Builder::voters).
+    pub is_standby: bool,
     /// The [`VERSION`](crate::App::VERSION) that the member last started with, or `None` until it has started.
     pub version: Option<u32>,
 }
@@ -37,16 +39,17 @@ impl AnyNode {
     pub(super) async fn members(&self) -> Result<Vec<MemberInfo>> {
         let client = &self.member.client;
         let read = async {
-            let records = client.read(|registry| registry.member_list().members.clone()).await?;
+            let list = client.read(|registry| registry.member_list().clone()).await?;
             let status = client.node.status().await.map_err(Stopped::Runtime)?;
-            Ok((records, status.raft.membership))
+            Ok((list, status.raft.membership))
         };
-        let (records, raft) = match read.await {
+        let (list, raft) = match read.await {
             Ok(read) => read,
             Err(error) => return Err(self.explain(error).await),
         };
 
-        let members = records.iter().map(|record| MemberInfo {
+        let members = list.members.iter().map(|record| MemberInfo {
+            is_standby: list.standbys.contains(&record.id) && !raft.is_voter(NodeId(record.id)),
             id: NodeId(record.id),
             address: Address::all_of(record).next().map(|address| address.host_port().to_owned()),
             is_voter: raft.is_voter(NodeId(record.id)),

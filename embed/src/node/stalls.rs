@@ -1,8 +1,7 @@
-//! Notices that the state machine is stuck in the application's code, and gets leadership away from it.
+//! Notices that the state machine is stuck in the application's code. The runtime gets leadership away from it.
 
 use std::pin::pin;
 
-use quorate_core::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
 
@@ -13,7 +12,7 @@ use crate::problem::{Problem, ProblemKind};
 const STALL_TICKS: u32 = 3;
 
 impl NodeShared {
-    /// Reports each stall, and hands over leadership during it. Never returns.
+    /// Reports each stall. Never returns.
     pub(super) async fn watch_stalls(&self) {
         loop {
             sleep(self.policy.tick).await;
@@ -29,7 +28,6 @@ impl NodeShared {
                 loop {
                     self.monitor.failures.running().inspect(|place| self.monitor.failures.suspect(*place));
                     self.monitor.problems.set("stall", self.stall_problem(began));
-                    self.hand_over_to_one_that_applies().await;
                     sleep(self.policy.tick).await;
                 }
             };
@@ -95,22 +93,6 @@ impl NodeShared {
                 format!("the state machine has been busy with a read, a hash or a snapshot for {seconds} s"),
                 "A read must copy what it needs and return. If one is blocked, restart this node",
             ),
-        }
-    }
-
-    /// Replies come from the leader. If every member is stuck at the same entry, another would be no better.
-    async fn hand_over_to_one_that_applies(&self) {
-        if self.term_as_leader().is_none() {
-            return;
-        }
-        let Ok(status) = self.raft.status().await else { return };
-        let own = self.raft.progress().borrow().applied;
-
-        let positions = timeout(self.policy.tick, self.survey.applied()).await.unwrap_or_default();
-        let is_candidate = |node: &NodeId| status.raft.membership.voters().contains(node);
-        let ahead = positions.into_iter().filter(|(node, applied)| *applied > own && is_candidate(node));
-        if let Some((successor, _)) = ahead.max_by_key(|(_, applied)| *applied) {
-            let _repeated = self.raft.transfer_leadership(Some(successor)).await;
         }
     }
 }

@@ -36,6 +36,7 @@ pub(super) const TASKS: &[Task] = &[
         })
     }),
     ("switches versions", |node| Box::pin(node.follow_versions())),
+    ("names members that hold up a switch", |node| Box::pin(node.report_silent_blockers())),
     ("fires timers", |node| Box::pin(node.drive_timers())),
     ("confirms the time", |node| {
         let envelopes = node.submitter.envelopes();

@@ -3,6 +3,7 @@
 use std::sync::PoisonError;
 
 use bytes::Bytes;
+use quorate_core::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, warn};
 
@@ -25,6 +26,9 @@ const PIECE_BYTES: usize = 1 << 20;
 
 /// An upper bound of the bytes that an entry adds to a piece.
 const PIECE_OVERHEAD: usize = 32;
+
+/// The ticks between two looks for members that hold up a switch. One that is silent at both is reported.
+const SILENCE_TICKS: u32 = 10;
 
 /// Why a cluster cannot pass the gate.
 pub(super) const NEEDS_NEW_RELEASE: &str = "every member must have started with quorate 0.1.3 or later";
@@ -112,6 +116,40 @@ impl NodeShared {
                 due_since = self.propose_overdue(due_since).await;
             }
         }
+    }
+
+    /// While this node leads, reports the members that have long been silent and that the switch to its release waits for.
+    /// Never returns.
+    pub(super) async fn report_silent_blockers(&self) {
+        let mut earlier = Vec::new();
+        loop {
+            sleep(self.policy.tick * SILENCE_TICKS).await;
+            let silent = self.silent_blockers().await.unwrap_or_default();
+            let lasting: Vec<_> =
+                silent.iter().filter(|node| earlier.contains(*node)).map(NodeId::to_string).collect();
+            earlier = silent;
+
+            if lasting.is_empty() {
+                self.monitor.problems.clear("silent", ProblemKind::Migration);
+                continue;
+            }
+            let what = format!(
+                "the switch to version {} waits for the nodes [{}], which do not answer",
+                self.release,
+                lasting.join(", ")
+            );
+            let advice = "Start them with this release, add a node for each, or remove them";
+            self.monitor.problems.set("silent", Problem::new(ProblemKind::Migration, what, advice));
+        }
+    }
+
+    async fn silent_blockers(&self) -> Option<Vec<NodeId>> {
+        self.term_as_leader().filter(|_| self.monitor.version() < self.release)?;
+        let answering = self.raft.status().await.ok()?.answering;
+        let offers = self.inspect(|replica| replica.offers()).await.ok()?;
+
+        let behind = offers.into_iter().filter(|(_, version)| *version < self.release).map(|(node, _)| node);
+        Some(behind.filter(|node| *node != self.raft.id() && !answering.contains(node)).collect())
     }
 
     /// Returns since when something has been due.

@@ -54,7 +54,7 @@ pub enum ProblemKind {
     Disputed,
     /// The state cannot be hashed or serialized, so it is not compared, or there are no snapshots and backups.
     Unwritable,
-    /// The switch to this release's [version](crate::App#upgrades) has failed.
+    /// The switch to this release's [version](crate::App#upgrades) has failed, or waits for a member that is silent.
     Migration,
     /// A [leader's task](crate::Node::while_leader), or one of the node's own, has failed within the last ten minutes.
     Task,

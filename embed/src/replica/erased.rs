@@ -119,7 +119,7 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
     }
 
     fn is_manual(&self) -> bool {
-        self.releases.is_manual()
+        self.releases.is_manual(&self.members)
     }
 
     fn is_new(&self) -> bool {

@@ -351,6 +351,7 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     fn apply(&mut self, entry: &Entry) -> ReplicaReply {
         let reply = if let Some(update) = entry.payload.strip_prefix(&[MEMBERS]) {
             let result = self.update(entry, update);
+            self.publish_variants();
             self.publish(entry.id.index);
             ReplicaReply::Members(result)
         } else if self.is_held(entry) {
@@ -509,6 +510,10 @@ impl<M: StateMachine> Registry for Replica<M> {
         // A member that has published no version may run the first release, unless that cannot read the log.
         let is_settled = self.recorded.is_some() || !Release::unpack(self.members.version()).is_first();
         is_settled && self.all_run_this_protocol()
+    }
+
+    fn has_standbys(&self) -> bool {
+        self.count.is_some()
     }
 
     fn may_vote(&self, id: u64) -> bool {

@@ -7,6 +7,7 @@ use crate::{
     confirm::Hold,
     error::Stopped,
     format::{envelope::Envelope, names::Application},
+    members::MemberList,
     state::Switch,
 };
 
@@ -52,8 +53,9 @@ impl Releases {
         self.announcements.retain(|announcement| is_member(announcement.node));
     }
 
-    pub(super) fn is_manual(&self) -> bool {
-        self.announcements.iter().any(|announcement| announcement.is_manual)
+    /// Returns whether a member that is not absent leaves switches to the operator.
+    pub(super) fn is_manual(&self, members: &MemberList) -> bool {
+        self.announcements.iter().any(|it| it.is_manual && !members.absent.contains(&it.node))
     }
 }
 
@@ -106,8 +108,9 @@ impl<M: StateMachine> Replica<M> {
         if self.rebuilds_until.is_some() {
             return;
         }
-        let members =
-            self.releases.announcements.iter().map(|member| (Some(NodeId(member.node)), &member.variants));
+        let present =
+            self.releases.announcements.iter().filter(|member| !self.members.absent.contains(&member.node));
+        let members = present.map(|member| (Some(NodeId(member.node)), &member.variants));
         let previous =
             (self.release().app > self.version()).then_some((None, &self.releases.variants_of_version));
 
@@ -117,10 +120,12 @@ impl<M: StateMachine> Replica<M> {
         self.monitor.set_unknown_variants(unknown.collect());
     }
 
-    /// Returns the version that each member runs and has rehearsed. A node that is still joining may never succeed, so
-    /// it does not count.
+    /// Returns the version that each member runs and has rehearsed. A node that is still joining may never succeed, and an
+    /// absent one may never return, so they do not count.
     pub(super) fn offers(&self) -> impl Iterator<Item = (NodeId, u32)> {
-        let members = self.members.members.iter().filter(|member| !self.members.joining.contains(&member.id));
+        let MemberList { members, joining, absent, .. } = &self.members;
+        let members =
+            members.iter().filter(|member| !joining.contains(&member.id) && !absent.contains(&member.id));
         members.map(|member| {
             let offers = self.releases.of(member.id).map_or(1, |announcement| announcement.offers);
             (NodeId(member.id), offers.min(Release::unpack(member.version).app))

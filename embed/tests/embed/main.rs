@@ -22,6 +22,7 @@ mod shapes;
 mod signatures;
 mod simulation;
 mod single;
+mod standbys;
 mod supervision;
 mod support;
 mod tables;

@@ -30,7 +30,8 @@ async fn a_blocked_leader_hands_over_reports_it_and_shuts_down() {
 
     assert_eq!(follower.propose(1).await.unwrap(), 1);
     assert_ne!(follower.leader(), Some(blocked.id()));
-    assert!(has_problem(&blocked, ProblemKind::Stalled).await && !blocked.is_ready().await);
+    until(async || has_problem(&blocked, ProblemKind::Stalled).await).await;
+    assert!(!blocked.is_ready().await);
 
     within(blocked.shutdown()).await;
     assert_eq!(site.start(position).await.read(|counter| counter.0).await.unwrap(), 1);

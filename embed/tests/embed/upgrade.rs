@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, sync::Mutex, time::Duration};
 use quorate::{App, Error, Node, Stopped};
 use serde::{Deserialize, Serialize};
 
-use crate::support::{Cell, Counter, Log, Site, copy_dir, open, stop_all, until, within};
+use crate::support::{Cell, Counter, Log, Site, address, copy_dir, open, stop_all, until, within};
 
 /// Release `V` of an account. Each migration raises the fee by 1.
 #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
@@ -72,6 +72,35 @@ async fn deposit<A: App<Command = Command, Reply = u64>>(node: &Node<A>) -> u64 
 fn assert_changed(error: &Error) {
     assert!(matches!(error, Error::Stopped(Stopped::StateChanged { .. })), "{error}");
     assert!(error.to_string().contains("Either run the previous release, or raise `VERSION`"), "{error}");
+}
+
+#[tokio::test]
+async fn a_dead_member_is_named_and_holds_up_the_switch_only_until_it_is_replaced() {
+    async fn start_quickly(site: &Site, node: usize) -> Node<Account<2>> {
+        within(site.builder(node).election_timeout(TIMEOUT).start(Account::default())).await.unwrap()
+    }
+
+    const TIMEOUT: Duration = Duration::from_millis(200);
+    let mut site = Site::new(3);
+    let old = site.start_each(|builder| builder.election_timeout(TIMEOUT), |_| Account::<1>::default()).await;
+    deposit(&old[0]).await;
+    let mut new = Vec::new();
+    for node in [0, 1] {
+        old[node].shutdown().await;
+        new.push(start_quickly(&site, node).await);
+    }
+
+    old[2].shutdown().await;
+    let named = format!("waits for the nodes [{}]", old[2].id());
+    until(async || {
+        let problems = [new[0].status().await.problems, new[1].status().await.problems].concat();
+        problems.iter().any(|problem| problem.to_string().contains(&named))
+    })
+    .await;
+
+    site.addresses.push(address());
+    new.push(start_quickly(&site, 3).await);
+    until(async || new.iter().all(|node| node.version() == 2)).await;
 }
 
 #[tokio::test]

@@ -13,6 +13,7 @@ use super::{
 use crate::telemetry::record::Recording;
 use crate::{
     host::{Host, HostBuilder},
+    request::Resend,
     snapshot::SnapshotGuard,
     telemetry::metrics::MetricsLevel,
     transport::Transport,
@@ -150,8 +151,8 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// Makes this voter take over from a leader with a lower preference, once it has been up to date for ten election
-    /// timeouts. The wait doubles after each attempt. Default 0, which never takes over.
+    /// Makes this voter take over from a leader with a lower preference, once it has been as good for ten election
+    /// timeouts. Each recent handover doubles the wait. Default 0, which never takes over.
     pub const fn leader_preference(mut self, preference: u8) -> Self {
         self.settings.leader_preference = preference;
         self
@@ -168,6 +169,13 @@ impl<S: StateMachine> Builder<S> {
     /// lengthen the command.
     pub fn stamp_proposals(mut self, stamp: impl Fn(Bytes) -> Bytes + Send + Sync + 'static) -> Self {
         self.settings.stamp = Some(Box::new(stamp));
+        self
+    }
+
+    /// Sets what the node does about a forwarded proposal whose leader is lost or replaced.
+    #[doc(hidden)]
+    pub const fn resend(mut self, resend: Resend) -> Self {
+        self.settings.resend = resend;
         self
     }
 
@@ -232,8 +240,8 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// Sets how long a leader's store may leave pending writes unpersisted before the leader transfers
-    /// leadership or steps down. Default: one election timeout.
+    /// Sets how long a leader's store may leave pending writes unpersisted before the leader hands over to a
+    /// member whose store works. Default: one election timeout.
     pub const fn disk_stall_timeout(mut self, timeout: Duration) -> Self {
         self.settings.disk_stall_timeout = Some(timeout);
         self

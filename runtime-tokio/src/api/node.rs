@@ -24,7 +24,7 @@ use crate::{
             Stopped,
         },
         machine::AnyMachine,
-        status::{Leadership, NodeStatus, Progress},
+        status::{Leadership, NodeStatus, Progress, Stalled},
     },
 };
 
@@ -212,6 +212,12 @@ impl<S: StateMachine> Node<S> {
     #[doc(hidden)]
     pub fn rebuild_state(&self, initial: Option<InitialState>) -> BoxFuture<Result<(), String>> {
         Box::pin(self.shared().clone().rebuild_state(initial))
+    }
+
+    /// Watches whether the node's store or state machine has made no progress for five election timeouts.
+    #[doc(hidden)]
+    pub fn stalled(&self) -> watch::Receiver<Option<Stalled>> {
+        self.shared().stalled.subscribe()
     }
 
     /// Adds to the metric of failed steps.

@@ -28,7 +28,9 @@ use crate::{
         thread::{Abandonable, Alive, track_threads},
     },
     host::{self, GroupSlot, Host, HostBuilder, Open, Opening, SlotError},
-    request::{Shared, Stamp, feed_log::NodeLog, inbox::Limits, replace::LOAD_BYTES},
+    request::{
+        Resend, Shared, Stamp, feed_log::NodeLog, inbox::Limits, replace::LOAD_BYTES, tickets::Tickets,
+    },
     snapshot::{SnapshotGuard, scrub::DEFAULT_SCRUB_INTERVAL},
     transport::BoxFuture,
     types::{
@@ -55,6 +57,7 @@ pub(super) struct Settings {
     pub(super) feed_bytes: usize,
     pub(super) compare_state_every: Option<NonZeroU64>,
     pub(super) stamp: Option<Stamp>,
+    pub(super) resend: Resend,
     pub(super) abandon_after: Option<Duration>,
     pub(super) guard: Option<Arc<dyn SnapshotGuard>>,
     pub(super) leader_preference: u8,
@@ -90,6 +93,7 @@ impl Settings {
             feed_bytes: DEFAULT_FEED_BYTES,
             compare_state_every: None,
             stamp: None,
+            resend: Resend::Never,
             abandon_after: None,
             guard: None,
             leader_preference: 0,
@@ -191,6 +195,16 @@ impl Settings {
             );
         }
 
+        match self.resend {
+            Resend::Never => {}
+            Resend::ByCaller => shared.callers_resend.store(true, Relaxed),
+            Resend::WithTicket(prefix) => {
+                // The group may be opened several times in one run of its host.
+                let issuer = host.shared.verifier.run().wrapping_add(recovered.incarnation.0);
+                shared.tickets.get_or_init(|| Tickets::new(prefix, issuer));
+            }
+        }
+
         let quit = Arc::new(AtomicBool::new(false));
         let base = Snapshot { last: recovered.base, membership: recovered.base_membership.clone() };
         if base.last.index == Index(0) {
@@ -269,9 +283,6 @@ impl Settings {
         if let Some(why) = host.shared.verifier.fenced() {
             shared.inbox.stop(StopReason::Storage(why.to_string().into()));
         }
-        if self.leader_preference > 0 {
-            shared.prefer(self.leader_preference, raft.config().election_timeout);
-        }
         let driver = Driver::new(Parts {
             guard,
             raft: RecordedRaft::new(
@@ -287,6 +298,7 @@ impl Settings {
             now,
             shutdown_timeout: self.shutdown_timeout,
             disk_stall_timeout: stall,
+            leader_preference: self.leader_preference,
             abandon: self.abandon_after.map(|patience| (patience, Box::new(abandon) as _)),
         });
         Ok((shared, driver))

@@ -116,7 +116,12 @@ mod tests {
         // Nor is a proposal taken for one, whatever is in it: it would be answered as done, and never be.
         for trace in [None, Some(TraceContext::random())] {
             assert!(
-                !Report::is_report(&encode_request(&[Kind::Report as u8; 2], trace, ReplyFormat::Indexed)),
+                !Report::is_report(&encode_request(
+                    None,
+                    &[Kind::Report as u8; 2],
+                    trace,
+                    ReplyFormat::Indexed
+                )),
                 "{trace:?}"
             );
         }

@@ -8,7 +8,7 @@ use tracing::debug;
 use super::{Driver, apply::Job, events, notices};
 use crate::{
     host,
-    request::pending::PendingRead,
+    request::{pending::PendingRead, tickets},
     snapshot::{Rewind, SnapshotEvent, Taken},
 };
 
@@ -44,6 +44,8 @@ impl Driver {
                 Action::Apply(apply) => self.apply(apply),
                 Action::Restore(snapshot) => {
                     self.submitted = snapshot.last.index;
+                    self.undecided.abandon(tickets::SKIPPED);
+                    self.shared.tickets.get().inspect(|tickets| tickets.forget());
                     let opened = self.installed.take_if(|it| it.info().snapshot.last == snapshot.last);
                     let store = self.queues.store.snapshots.clone();
                     self.submit_job(Job::Restore { snapshot, opened, store }, false);
@@ -91,6 +93,15 @@ impl Driver {
             self.shared.host.scheduler.pacer.observe(Duration::from_micros(after));
             self.shared.meter.committed(Duration::from_micros(after), batch.len());
         }
+
+        let own = waiting.len();
+        let entries = || apply.entries.iter().flat_map(Run::entries);
+        self.undecided.decide(entries(), &mut waiting);
+        self.shared.tickets.get().inspect(|tickets| tickets.redeem(entries(), &mut waiting));
+        if waiting.len() > own {
+            waiting.sort_by_key(|(index, _)| *index);
+        }
+
         let count = apply.entries.iter().map(Run::count).sum::<u64>();
         let inline =
             bytes <= INLINE_BYTES && self.take_inline_budget(usize::try_from(count).unwrap_or(usize::MAX));

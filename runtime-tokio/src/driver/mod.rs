@@ -36,6 +36,7 @@ mod restore_check;
 pub(crate) mod shutdown;
 pub(crate) mod snapshot_manager;
 mod timer;
+mod undecided;
 mod waiters;
 
 use std::{
@@ -53,7 +54,7 @@ use quorate_core::{
     Index, Input, Instant, ReadKind, Receipt, Rejected, Token,
     driver::{
         Screen,
-        internal::{Core, GroupRules},
+        internal::{Core, GroupRules, Stall},
     },
 };
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -70,6 +71,7 @@ use self::{
     shutdown::ShutdownGuard,
     snapshot_manager::SnapshotManager,
     timer::Timer,
+    undecided::Undecided,
     waiters::Waiters,
 };
 use crate::{
@@ -80,11 +82,12 @@ use crate::{
         hold::Hold,
         inbox::{DriverStatus, Inbox, Work},
         pending::Responder,
+        tickets::Appended,
     },
     snapshot::AnyReader,
     types::{
         error::{STORE_BUG, StopReason},
-        status::{Leadership, Progress, count},
+        status::{Leadership, Progress, Stalled, count},
     },
 };
 
@@ -99,6 +102,9 @@ const FORWARD_POLL_INTERVAL: u64 = 5_000;
 
 /// The points of the heartbeat grid per heartbeat interval.
 const GRID_POINTS: u64 = 4;
+
+/// After this many election timeouts, a stall is [published](crate::Node::stalled).
+const LASTING_STALL: u32 = 5;
 
 /// Runs one group on one node.
 pub(crate) struct Driver {
@@ -115,6 +121,8 @@ pub(crate) struct Driver {
     /// How long a shutdown waits for pending requests.
     drain_timeout: Duration,
     proposals: Waiters<Responder>,
+    undecided: Undecided,
+    appended: Appended,
     reads: Reads,
     admin: AdminRequests,
     /// The last token given to a read or an admin request.
@@ -132,6 +140,8 @@ pub(crate) struct Driver {
     inline_limit: usize,
     inline_budget: usize,
     stopping: Option<Stopping>,
+    /// What was last published.
+    stalled: Option<Stalled>,
     abandon: Option<Abandon>,
 }
 
@@ -151,6 +161,7 @@ pub(crate) struct Parts {
     pub(crate) now: Instant,
     pub(crate) shutdown_timeout: Duration,
     pub(crate) disk_stall_timeout: Duration,
+    pub(crate) leader_preference: u8,
     pub(crate) abandon: Option<Abandon>,
 }
 
@@ -169,9 +180,12 @@ impl Driver {
         let config = parts.raft.config();
         let heartbeat_grid = config.heartbeat_interval.as_micros() / u128::from(GRID_POINTS);
         let heartbeat_grid = u64::try_from(heartbeat_grid).ok().and_then(NonZeroU64::new);
+        let mut rules = GroupRules::new(&parts.raft, parts.screen, parts.disk_stall_timeout);
+        rules.prefer(parts.leader_preference);
+
         Self {
             batch_bytes: config.max_append_bytes.min(config.max_uncommitted_bytes),
-            rules: GroupRules::new(&parts.raft, parts.screen, parts.disk_stall_timeout),
+            rules,
             guard: parts.guard,
             raft: parts.raft,
             shared: parts.shared,
@@ -180,6 +194,8 @@ impl Driver {
             installed: None,
             drain_timeout: parts.shutdown_timeout,
             proposals: Waiters::new(),
+            undecided: Undecided::default(),
+            appended: Appended::default(),
             reads: Reads::new(),
             admin: AdminRequests::default(),
             last_token: Token(FIRST_REQUEST_TOKEN),
@@ -194,6 +210,7 @@ impl Driver {
             },
             inline_budget: 0,
             stopping: None,
+            stalled: None,
             abandon: parts.abandon,
         }
     }
@@ -313,8 +330,13 @@ impl Driver {
         for (peer, change) in std::mem::take(&mut work.reachability) {
             self.reachability_changed(peer, change);
         }
+        for (from, report) in work.reports.drain(..) {
+            self.receive_report(from, report);
+        }
+
         // Skip proposals whose callers have gone.
         work.proposals.retain(|proposed| !proposed.answer.is_closed());
+        self.check_tickets(&mut work.proposals);
         self.propose(work.proposals.drain(..));
         self.read(ReadKind::Linearizable, &mut work.reads);
         self.read(ReadKind::Lease, &mut work.lease_reads);
@@ -371,12 +393,22 @@ impl Driver {
     }
 
     /// Publishes changes of leadership and progress to their watchers.
-    fn publish(&self) {
+    fn publish(&mut self) {
         let leadership = Leadership::of(&self.raft);
         if self.shared.leadership.update(leadership) {
             self.shared.leader_changed.notify_waiters();
         }
         self.shared.progress.update(Progress::of(&self.raft, self.applied));
+
+        let lasting = self.raft.config().election_timeout * LASTING_STALL;
+        let stalled = match self.rules.stall(&self.raft, self.now) {
+            Some(Stall::Store(time)) if time >= lasting => Some(Stalled::Store),
+            Some(Stall::StateMachine(time)) if time >= lasting => Some(Stalled::StateMachine),
+            Some(_) | None => None,
+        };
+        if std::mem::replace(&mut self.stalled, stalled) != stalled {
+            self.shared.stalled.update(stalled);
+        }
     }
 }
 

@@ -1,7 +1,10 @@
 //! Does what the rules around the core ask for, and logs what they report.
 
-use quorate_core::{NodeId, Rejected, driver::internal::Notice};
-use tracing::{debug, error, warn};
+use quorate_core::{
+    NodeId, Rejected,
+    driver::internal::{Advantage, Notice},
+};
+use tracing::{debug, error, info, warn};
 
 use crate::{request::Shared, types::status::count};
 
@@ -23,15 +26,16 @@ pub(super) fn handle(shared: &Shared, notice: Notice) {
             warn!(%node, %group, %peer, %missing, "a follower's log is shorter than it acknowledged: {why}");
             shared.host.meters.state_mismatch();
         }
-        Notice::Stalled { stalled, to, is_transferring } => {
-            count(&shared.counters.disk_stalls, 1);
-            if is_transferring {
-                warn!(%node, %group, ?stalled, ?to, "the store is stalled: transferring leadership");
-            }
+        Notice::Report { to, report } => shared.send_report(to, report),
+        Notice::HandingOver { to, why: Advantage::Preference } => {
+            info!(%node, %group, %to, "handing leadership to a preferred node");
         }
-        Notice::SteppedDown { why } => {
-            let why = why.map_or_else(|| "the others have not caught up".into(), |why| why.to_string());
-            error!(%node, %group, %why, "the store is stalled and leadership can't be transferred: stepping down");
+        Notice::HandingOver { to, why } => {
+            count(&shared.counters.disk_stalls, usize::from(why == Advantage::StoreWorks));
+            warn!(%node, %group, "handing leadership to node {to}, because {}", why.describe());
+        }
+        Notice::SteppedDown => {
+            error!(%node, %group, "this node has stalled and leadership can't be transferred: stepping down");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Passes messages and changes of reachability to the core.
 
-use quorate_core::{Index, Input, Message, NodeId, PeerStatus};
+use quorate_core::{Index, Input, Message, NodeId, PeerStatus, driver::internal::Report};
 
 use super::{Driver, leadership::Handover, notices};
 use crate::{host, request::inbox::Reachability};
@@ -22,6 +22,19 @@ impl Driver {
         if shared.host.verifier.fenced().is_none() {
             self.rules
                 .receive(&mut self.raft, self.now, from, message, |notice| notices::handle(shared, notice));
+        }
+    }
+
+    pub(super) fn receive_report(&mut self, from: NodeId, report: Report) {
+        let shared = &self.shared;
+        let is_in_doubt = shared.guard.get().is_some_and(|guard| guard.is_in_doubt());
+        let declines =
+            self.stopping.is_some() || is_in_doubt || !shared.findings.divergences.borrow().is_empty();
+
+        if shared.host.verifier.fenced().is_none() {
+            self.rules.receive_report(&self.raft, self.now, (from, report), declines, |it| {
+                notices::handle(shared, it);
+            });
         }
     }
 
@@ -52,12 +65,13 @@ impl Driver {
     }
 
     pub(super) fn reachability_changed(&mut self, peer: NodeId, change: Reachability) {
-        if change != Reachability::Reachable {
+        if !matches!(change, Reachability::Reachable | Reachability::Silent) {
             self.peer_unreachable(peer);
         }
         match change {
             Reachability::Unreachable => {}
             Reachability::Ended => self.rules.ended(&mut self.raft, self.now, peer),
+            Reachability::Silent => self.rules.silent(&mut self.raft, self.now, peer),
             Reachability::Reachable | Reachability::Reconnected => {
                 self.rules.reachable(&mut self.raft, self.now, peer);
             }

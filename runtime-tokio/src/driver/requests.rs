@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering::Relaxed, vec::Drain};
 
 use quorate_core::{
-    Batch, Input, Outcome, Proposal, ReadKind, RoleKind, Token, Tokens, driver::internal::Core,
+    Batch, Input, LogId, Outcome, Proposal, ReadKind, RoleKind, Token, Tokens, driver::internal::Core,
 };
 use tracing::info;
 
@@ -38,7 +38,8 @@ impl Driver {
                     let (term, proposed_at) = (self.raft.term(), self.now);
                     self.proposals.extend(answers.zip(1..).map(|(mut answer, offset)| {
                         answer.proposed_at = proposed_at;
-                        answer.stages.appended(term, before.plus(offset));
+                        answer.entry = LogId::new(term, before.plus(offset));
+                        answer.stages.appended(term, answer.entry.index);
                         answer
                     }));
                     self.shared.meter.proposed(n);
@@ -49,9 +50,30 @@ impl Driver {
                 }
                 Err(rejected) => {
                     for answer in answers {
+                        answer
+                            .ticket
+                            .as_deref()
+                            .inspect(|(from, ticket)| self.appended.withdraw(*from, *ticket));
                         answer.send(Err(rejected.into()));
                     }
                 }
+            }
+        }
+    }
+
+    /// Refuses the proposals whose tickets are used up, or are for another term.
+    pub(super) fn check_tickets(&mut self, proposals: &mut Vec<PendingProposal>) {
+        if proposals.iter().all(|proposed| proposed.answer.ticket.is_none()) {
+            return;
+        }
+
+        for proposed in std::mem::replace(proposals, Vec::with_capacity(proposals.len())) {
+            let ticket = proposed.answer.ticket.as_deref();
+            match ticket
+                .map_or(Ok(()), |(from, ticket)| self.appended.admit(*from, *ticket, self.raft.term()))
+            {
+                Ok(()) => proposals.push(proposed),
+                Err(refusal) => proposed.answer.send(Err(refusal)),
             }
         }
     }
@@ -109,6 +131,9 @@ impl Driver {
         }
         let storage = matches!(&self.stopping, Some(Stopping { why: StopReason::Storage(_), .. }));
         self.proposals.take(tokens, |_, answer| {
+            if outcome == Outcome::Unknown && self.stopping.is_none() && answer.entry.index > self.submitted {
+                return self.undecided.add(answer);
+            }
             let refusal = match outcome {
                 Outcome::Refused { leader } => Refusal::NotLeader(leader),
                 Outcome::Unknown if storage => Refusal::Unknown("the leader's store failed".into()),
@@ -156,6 +181,8 @@ impl Driver {
         for answer in self.proposals.take_all() {
             answer.send(Err(Refusal::Unknown(stopped.to_string())));
         }
+        self.undecided.abandon(&stopped.to_string());
+        self.shared.tickets.get().inspect(|tickets| tickets.abandon(&stopped.to_string()));
         self.admin.abandon(&stopped.to_string());
         for read in self.reads.take_all() {
             read.refuse(Refusal::Stopped(stopped.clone()));

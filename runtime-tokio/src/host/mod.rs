@@ -439,6 +439,8 @@ pub(crate) trait GroupHandle: Send + Sync {
     fn unreachable(&self, peer: NodeId);
     /// Reports that a peer's process has ended.
     fn ended(&self, _peer: NodeId) {}
+    /// Reports that a peer has stopped answering.
+    fn silent(&self, _peer: NodeId) {}
     /// Reports that a peer is reachable.
     fn reachable(&self, peer: NodeId);
     /// Delivers a forwarded request.

@@ -190,6 +190,11 @@ impl Inbound for Dispatcher {
         }
     }
 
+    fn silent(&self, peer: NodeId) {
+        let Some(host) = self.0.upgrade() else { return };
+        host.groups.all().into_iter().for_each(|(_, handle)| handle.silent(peer));
+    }
+
     fn reachable(&self, peer: NodeId) {
         let Some(host) = self.0.upgrade() else { return };
         for handle in host.groups.set_unreachable(peer, false) {

@@ -31,8 +31,52 @@ const LINGER: Duration = Duration::from_millis(100);
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Runs on the store thread. Its argument stores new metadata and returns whether that succeeded.
-pub(crate) type Update = Box<dyn FnOnce(&mut dyn FnMut(&[u8]) -> bool) + Send>;
+/// Changes of the history, which one write covers. They are applied on the store thread.
+pub(crate) struct Update {
+    verifier: Verifier,
+    changes: Vec<Change>,
+}
+
+/// When an [`Update`] must be written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    Now,
+    /// Or once the store is idle. A sync of its own would delay the next commit.
+    WithNextCommit,
+}
+
+impl Update {
+    pub(crate) fn append(&mut self, later: Self) {
+        self.changes.extend(later.changes);
+    }
+
+    /// Calls `save` if the history changes. It stores new metadata, and returns whether that succeeded.
+    pub(crate) fn run(self, save: &mut dyn FnMut(&[u8]) -> bool) {
+        let Self { verifier, changes } = self;
+        let apply =
+            |history: &mut History| changes.into_iter().map(|change| change(history)).collect::<Vec<_>>();
+        let Some(((answers, changed), durable)) = verifier.preview(apply).zip(verifier.0.history.as_ref())
+        else {
+            return;
+        };
+        if let Some(changed) = changed {
+            if !save(&changed.to_bytes()) {
+                return;
+            }
+            *lock(durable) = changed;
+        }
+
+        // Done here, because the callers may have been cancelled.
+        let fenced = lock(durable).fenced(verifier.0.id);
+        if let Some(why) = fenced {
+            verifier.fence(why);
+        }
+        answers.into_iter().for_each(|answer| answer());
+    }
+}
+
+/// Changes a history, and returns what to call once that is durable.
+type Change = Box<dyn FnOnce(&mut History) -> Box<dyn FnOnce()> + Send>;
 
 /// Verifies this host and its peers against each other's run history. Cheap to clone.
 #[derive(Clone)]
@@ -71,6 +115,10 @@ impl Verifier {
             checkpoint_scheduled: AtomicBool::new(false),
             reported: Mutex::default(),
         })))
+    }
+
+    pub(crate) fn run(&self) -> u64 {
+        self.0.run
     }
 
     pub(crate) fn attach(&self, host: &Arc<host::Shared>) {
@@ -123,7 +171,7 @@ impl Verifier {
         if peers.is_empty() {
             return None;
         }
-        let position = self.update(|history| {
+        let position = self.update_with(Urgency::WithNextCommit, |history| {
             history.checkpoint();
             history.position()
         });
@@ -142,7 +190,9 @@ impl Verifier {
         let position = Position::from_bytes(request.strip_prefix(&Kind::Checkpoint.head())?)?;
         let this = self.clone();
         Some(Box::pin(async move {
-            let _recorded = this.update(move |history| history.advance(peer, position)).await;
+            let _recorded = this
+                .update_with(Urgency::WithNextCommit, move |history| history.advance(peer, position))
+                .await;
         }))
     }
 
@@ -153,35 +203,32 @@ impl Verifier {
         &self,
         change: impl Fn(&mut History) -> T + Send + 'static,
     ) -> Result<T, BoxError> {
+        self.update_with(Urgency::Now, change).await
+    }
+
+    async fn update_with<T: Send + 'static>(
+        &self,
+        urgency: Urgency,
+        change: impl Fn(&mut History) -> T + Send + 'static,
+    ) -> Result<T, BoxError> {
         const CLOSED: &str = "the store is closed or has failed";
         if let (result, None) = self.preview(&change).ok_or(CLOSED)? {
             return Ok(result);
         }
-        let (this, (answer, answered)) = (self.clone(), oneshot::channel());
-        let update: Update = Box::new(move |save| {
-            let Some(((result, changed), durable)) = this.preview(&change).zip(this.0.history.as_ref())
-            else {
-                return;
-            };
-            if let Some(changed) = changed {
-                if !save(&changed.to_bytes()) {
-                    return;
-                }
-                *lock(durable) = changed;
-            }
-            // Done here, because the caller may have been cancelled.
-            let fenced = lock(durable).fenced(this.0.id);
-            if let Some(why) = fenced {
-                this.fence(why);
-            }
-            let _cancelled = answer.send(result);
+
+        let (answer, answered) = oneshot::channel();
+        let change: Change = Box::new(move |history| {
+            let result = change(history);
+            Box::new(move || drop(answer.send(result)))
         });
-        self.host().and_then(|host| host.queues()?.writes.send(Job::Metadata(update)).ok()).ok_or(CLOSED)?;
+
+        let job = Job::Metadata(Update { verifier: self.clone(), changes: vec![change] }, urgency);
+        self.host().and_then(|host| host.queues()?.writes.send(job).ok()).ok_or(CLOSED)?;
         Ok(answered.await.map_err(|_| CLOSED)?)
     }
 
     /// Applies `change` to a copy of the history. Returns the copy too if it has to be stored.
-    fn preview<T>(&self, change: &impl Fn(&mut History) -> T) -> Option<(T, Option<History>)> {
+    fn preview<T>(&self, change: impl FnOnce(&mut History) -> T) -> Option<(T, Option<History>)> {
         let mut durable = lock(self.0.history.as_ref()?);
         // This flag needs no write of its own.
         if self.0.confirmed.load(Relaxed) {

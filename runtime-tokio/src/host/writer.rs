@@ -16,7 +16,10 @@ use quorate_core::{
 use tokio::sync::oneshot;
 use tracing::error;
 
-use super::{GroupHandle, verifier::Update};
+use super::{
+    GroupHandle,
+    verifier::{Update, Urgency},
+};
 use crate::{
     exec::{serial::Worker, thread::Alive},
     telemetry::metrics::StoreMeter,
@@ -33,7 +36,7 @@ pub(crate) enum Job {
     /// A commit hint that no write has carried.
     Hint(GroupId, Index),
     /// Update the store's metadata.
-    Metadata(Update),
+    Metadata(Update, Urgency),
     /// Open a group with a new incarnation.
     Open(Opening),
     /// Close a group, if it was opened. No job of this incarnation follows, and the next one opens after
@@ -75,6 +78,9 @@ pub(crate) struct Open {
 /// The idle time after a commit before the store's idle sync (`settle`).
 const QUIET: Duration = Duration::from_millis(50);
 
+/// The upper limit of that time on a slow disk.
+const LONGEST_QUIET: Duration = Duration::from_secs(5);
+
 /// Owns the store. Writes that queue during one commit all go into the next, so a slower disk makes larger
 /// commits.
 pub(super) struct Writer<St> {
@@ -84,6 +90,12 @@ pub(super) struct Writer<St> {
     /// The next writes to commit and the next groups to open. At least one of the two is empty.
     batch: Vec<Write>,
     opening: Vec<Opening>,
+    /// The metadata that the next commit includes.
+    update: Option<Update>,
+    /// The update must not wait for a write.
+    is_update_due: bool,
+    /// How long the last commit took, by the runtime's clock, which may be virtual.
+    commit_time: Duration,
     meter: Arc<StoreMeter>,
     _alive: Alive,
 }
@@ -94,7 +106,17 @@ struct Failed(String);
 impl<St: Store> Writer<St> {
     pub(super) fn new(store: St, alive: Alive, meter: Arc<StoreMeter>) -> Self {
         let (batch, opening) = (Vec::new(), Vec::new());
-        Self { store, handles: BTreeMap::new(), batch, opening, meter, _alive: alive }
+        Self {
+            store,
+            handles: BTreeMap::new(),
+            batch,
+            opening,
+            update: None,
+            is_update_due: false,
+            commit_time: Duration::ZERO,
+            meter,
+            _alive: alive,
+        }
     }
 
     fn job(&mut self, job: Job) -> Result<(), Failed> {
@@ -115,24 +137,24 @@ impl<St: Store> Writer<St> {
                 self.opening.push(opening);
                 return Ok(());
             }
+            Job::Metadata(update, urgency) => {
+                match &mut self.update {
+                    Some(earlier) => earlier.append(update),
+                    None => self.update = Some(update),
+                }
+                self.is_update_due |= urgency == Urgency::Now;
+                return Ok(());
+            }
             job => job,
         };
         // Commit the earlier writes first.
         self.flush()?;
         match job {
-            Job::Write(..) | Job::Hint(..) | Job::Open(_) => {}
-            Job::Metadata(update) => {
-                let mut saved = Ok(());
-                update(&mut |metadata| {
-                    saved = self.fatal(|store| store.set_metadata(metadata));
-                    saved.is_ok()
-                });
-                saved?;
-            }
+            Job::Write(..) | Job::Hint(..) | Job::Open(_) | Job::Metadata(..) => {}
             Job::Close { group } => {
                 // The host may end before the store is idle, which would lose the last commit hints.
                 if self.handles.remove(&group).is_some() && self.handles.is_empty() {
-                    self.fatal(Store::settle)?;
+                    self.settle()?;
                 }
             }
             Job::Create { group, membership, answer } => {
@@ -213,16 +235,46 @@ impl<St: Store> Writer<St> {
         self.open_all()
     }
 
-    fn commit(&mut self) -> Result<(), Failed> {
-        if self.batch.is_empty() {
-            return Ok(());
-        }
-        let begun = Instant::now();
-        while let Err(error) = self.guarded(|writer| writer.store.commit(&writer.batch))? {
+    /// Syncs everything that has waited for a commit.
+    fn settle(&mut self) -> Result<(), Failed> {
+        self.is_update_due = true;
+        self.commit()?;
+        self.fatal(Store::settle)
+    }
+
+    /// Makes the batch durable, together with `metadata`.
+    fn store(&mut self, metadata: Option<&[u8]>) -> Result<(), Failed> {
+        let commit = |writer: &mut Self| match metadata {
+            Some(metadata) => writer.store.commit_with_metadata(&writer.batch, metadata),
+            None if writer.batch.is_empty() => Ok(()),
+            None => writer.store.commit(&writer.batch),
+        };
+        while let Err(error) = self.guarded(commit)? {
             let failed = Failed(chain(&error));
             let refused = St::refused(&error).ok_or(failed)?;
             self.leave_out(refused, &error)?;
         }
+        Ok(())
+    }
+
+    fn commit(&mut self) -> Result<(), Failed> {
+        let is_update_due = mem::take(&mut self.is_update_due);
+        if self.batch.is_empty() && !is_update_due {
+            return Ok(());
+        }
+
+        let begun = Instant::now();
+        let virtually_begun = tokio::time::Instant::now();
+        let mut stored = None;
+        if let Some(update) = self.update.take() {
+            update.run(&mut |metadata| stored.insert(self.store(Some(metadata))).is_ok());
+        }
+        stored.unwrap_or_else(|| self.store(None))?;
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+
+        self.commit_time = virtually_begun.elapsed();
         let bytes = self.batch.iter().map(Write::bytes).sum();
         self.meter.committed(begun.elapsed(), self.batch.len(), bytes);
         self.open_installed()?;
@@ -318,11 +370,12 @@ impl<St: Store> Worker<Job> for Writer<St> {
     }
 
     fn idle_after(&self) -> Option<Duration> {
-        Some(QUIET)
+        // On a slow disk, the next write would often have to wait for the idle sync.
+        Some((self.commit_time * 4).clamp(QUIET, LONGEST_QUIET))
     }
 
     fn on_idle(&mut self) -> ControlFlow<()> {
-        match self.fatal(Store::settle) {
+        match self.settle() {
             Ok(()) => ControlFlow::Continue(()),
             Err(failed) => self.fail(failed),
         }

@@ -3,11 +3,11 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use bytes::Bytes;
-use quorate_core::{Body, Input, Message, NodeId};
+use quorate_core::{Body, Input, Message, NodeId, driver::internal::Report as Fitness};
 use tokio::{sync::oneshot, time::Instant};
 use tracing::{Instrument as _, debug, warn};
 
-use super::{Shared, inbox::Reachability, preference};
+use super::{Shared, inbox::Reachability, propose::Origin};
 use crate::{
     divergence::{Report, accepted},
     host::GroupHandle,
@@ -16,7 +16,10 @@ use crate::{
         metrics::{GroupSample, QueueSample},
         trace::Request,
     },
-    transport::{BoxFuture, BoxStream, ForwardError, forward},
+    transport::{
+        BoxFuture, BoxStream, ForwardError,
+        forward::{self, Kind},
+    },
     types::{
         error::{Refusal, StopReason},
         status::{Counters, count},
@@ -46,6 +49,10 @@ impl GroupHandle for Shared {
         self.inbox.set_reachability(peer, Reachability::Ended);
     }
 
+    fn silent(&self, peer: NodeId) {
+        self.inbox.set_reachability(peer, Reachability::Silent);
+    }
+
     fn reachable(&self, peer: NodeId) {
         self.inbox.set_reachability(peer, Reachability::Reachable);
     }
@@ -59,17 +66,25 @@ impl GroupHandle for Shared {
                     .get()
                     .map_or_else(accepted, |detector| detector.take(from, &request)));
             }
-            if let Some(preference) = preference::decode_claim(&request) {
-                // Boxed to keep the future of a forwarded proposal small.
-                return Ok(forward::encode_answer(Box::pin(self.answer_claim(from, preference)).await));
+            if let Some(report) = request.strip_prefix(&Kind::Fitness.head()).and_then(Fitness::from_bytes) {
+                self.inbox.report(from, report);
+                return Ok(Bytes::new());
             }
-            let refusal = match forward::decode_request(request) {
-                Ok((command, trace, format)) => {
+
+            let mut request = request;
+            let decoded = forward::take_ticket(&mut request)
+                .and_then(|ticket| Ok((ticket, forward::decode_request(request)?)));
+            let refusal = match decoded {
+                Ok((ticket, (command, trace, format))) => {
                     // A proposal is never forwarded twice. The sender gets a leader hint and retries there.
                     let deadline = Instant::now() + self.request_timeout;
                     let request = Request::serve(self.id(), self.group, from, command.len(), trace);
                     let span = request.span.clone();
-                    match self.propose_locally(&request, command, None, deadline).instrument(span).await {
+                    let origin = Origin::Peer(ticket.map(|ticket| Box::new((from, ticket))));
+                    let answer = async {
+                        self.until_answered(self.propose_locally(&request, command, origin)?, deadline).await
+                    };
+                    match answer.instrument(span).await {
                         Ok((index, reply)) => {
                             return Ok(forward::encode_applied(index, &Bytes::from(reply), format));
                         }

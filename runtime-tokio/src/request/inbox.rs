@@ -8,7 +8,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{Body, ENTRY_HEADER, Index, Input, Message, NodeId, Run, Status};
+use quorate_core::{
+    Body, ENTRY_HEADER, Index, Input, Message, NodeId, Run, Status, driver::internal::Report,
+};
 use tokio::sync::oneshot;
 
 use super::{
@@ -37,6 +39,10 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
+    pub(super) const fn fits(&self, command_bytes: usize) -> bool {
+        ENTRY_HEADER + command_bytes <= self.proposal_bytes
+    }
+
     /// Returns a command's size in the log. Rejects one that would not fit even into an empty queue, as the
     /// core would.
     pub(crate) fn size_of(&self, command: &Bytes) -> Result<usize, Refusal> {
@@ -92,6 +98,8 @@ pub(crate) enum Reachability {
     Unreachable,
     /// The peer is unreachable because its process has ended.
     Ended,
+    /// The peer has stopped answering on a connection that is still open.
+    Silent,
     Reachable,
     /// The connection was lost and restored. The peer may have restarted and lost its leadership.
     Reconnected,
@@ -101,7 +109,8 @@ impl Reachability {
     /// Combines this change with a later one.
     const fn then(self, later: Self) -> Self {
         match (self, later) {
-            (Self::Ended, Self::Unreachable) => Self::Ended,
+            (Self::Ended | Self::Silent, Self::Unreachable)
+            | (Self::Unreachable | Self::Ended, Self::Silent) => Self::Ended,
             (Self::Unreachable | Self::Ended | Self::Reconnected, Self::Reachable) => Self::Reconnected,
             _ => later,
         }
@@ -135,6 +144,8 @@ pub(crate) struct Work {
     pub(crate) installed: Option<Box<dyn AnyReader>>,
     /// Peers whose reachability has changed.
     pub(crate) reachability: BTreeMap<NodeId, Reachability>,
+    /// What peers have said about how well they could lead.
+    pub(crate) reports: Vec<(NodeId, Report)>,
     /// A request to stop the node.
     pub(crate) stop: Option<StopReason>,
     proposal_bytes: usize,
@@ -292,6 +303,14 @@ impl Inbox {
         if !state.finished {
             let pending = state.work.reachability.entry(peer).or_insert(change);
             *pending = pending.then(change);
+            wake(state);
+        }
+    }
+
+    pub(crate) fn report(&self, from: NodeId, report: Report) {
+        let mut state = self.lock();
+        if !state.finished && state.work.reports.len() < MAX_MESSAGES {
+            state.work.reports.push((from, report));
             wake(state);
         }
     }
@@ -478,6 +497,7 @@ impl Work {
             snapshot_events: Vec::new(),
             installed: None,
             reachability: BTreeMap::new(),
+            reports: Vec::new(),
             stop: None,
             proposal_bytes: 0,
             message_bytes: 0,
@@ -512,6 +532,7 @@ impl Work {
             && self.snapshots.is_empty()
             && self.snapshot_events.is_empty()
             && self.reachability.is_empty()
+            && self.reports.is_empty()
             && self.stop.is_none()
     }
 }

@@ -6,7 +6,7 @@
 //! | `read`, `admin`, `snapshots` | submit reads, admin requests and snapshot requests |
 //! | `acknowledged` | the last write that this node has acknowledged, for which local reads wait |
 //! | `inbound` | accepts messages, forwarded proposals and streams from peers |
-//! | `preference` | claims leadership for a preferred node, and answers such claims |
+//! | `tickets` | lets a forwarded proposal be sent again |
 //! | `retry` | backoff between attempts |
 //! | `admission`, `permit` | overload protection |
 //! | `inbox`, `hold`, `pending` | the queue that the driver drains, and the requests in it |
@@ -25,7 +25,6 @@ mod inbound;
 pub(crate) mod inbox;
 pub(crate) mod pending;
 mod permit;
-mod preference;
 mod propose;
 mod published;
 mod read;
@@ -34,7 +33,9 @@ pub(crate) mod replace;
 mod retry;
 mod snapshots;
 mod state;
+pub(crate) mod tickets;
 
 pub(crate) use propose::Retry;
 pub use rebuild::InitialState;
 pub(crate) use state::{Shared, Stamp};
+pub use tickets::Resend;

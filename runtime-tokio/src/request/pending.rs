@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use super::{admission::Arrival, permit::Permit};
 use crate::{
     telemetry::trace::Stages,
+    transport::forward::Ticket,
     types::{
         error::{ControlError, Refusal, SnapshotError, panic_message},
         machine::AnyMachine,
@@ -32,11 +33,23 @@ pub(crate) struct Responder {
     pub(crate) arrival: Option<Arrival>,
     /// When the core accepted the proposal.
     pub(crate) proposed_at: Instant,
+    /// The entry that the core has appended for it.
+    pub(crate) entry: LogId,
+    /// The sender and the ticket of a forwarded proposal that has one.
+    pub(crate) ticket: Option<Box<(NodeId, Ticket)>>,
 }
 
 impl Responder {
     pub(crate) const fn new(sender: oneshot::Sender<ProposalOutcome>, stages: Stages) -> Self {
-        Self { in_flight: None, sender, stages, arrival: None, proposed_at: Instant(0) }
+        Self {
+            in_flight: None,
+            sender,
+            stages,
+            arrival: None,
+            proposed_at: Instant(0),
+            entry: LogId::ZERO,
+            ticket: None,
+        }
     }
 
     /// Starts counting the proposal as in flight.

@@ -1,11 +1,11 @@
 //! Routes a proposal to the leader: into the local inbox, or over the transport.
 //!
-//! A proposal is retried only if it is certain that it was not appended.
+//! A proposal is retried only if it is certain that it will not be applied, or if it has a [ticket](super::tickets).
 
-use std::{pin::Pin, time::Duration};
+use std::{pin::Pin, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::NodeId;
+use quorate_core::{Index, NodeId, Term};
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout_at},
@@ -19,12 +19,13 @@ use super::{
     pending::{ProposalOutcome, Responder},
     permit::Permit,
     retry::Attempts,
+    tickets::{SKIPPED, Tickets},
 };
 use crate::{
     telemetry::{metrics::Failure, trace::Request},
     transport::{
         ForwardError,
-        forward::{self, DecodeError, ReplyFormat},
+        forward::{self, DecodeError, ReplyFormat, Ticket},
     },
     types::{
         error::{ProposeError, ReadError, Refusal},
@@ -38,6 +39,13 @@ use crate::{
 pub(crate) enum Retry {
     UntilTimeout,
     Never,
+}
+
+/// Where a proposal for the local core comes from.
+pub(super) enum Origin {
+    Caller(Arrival),
+    /// It was forwarded, perhaps with its sender and its ticket.
+    Peer(Option<Box<(NodeId, Ticket)>>),
 }
 
 impl Shared {
@@ -86,16 +94,22 @@ impl Shared {
                 permit = Some(self.reserve(command.len())?);
             }
             let result = match remote {
-                Some(leader) => match self.forward(request, leader, command, attempts.deadline).await {
-                    Ok(reply) => {
-                        return (self.decode_reply)(reply).map_err(|why| ProposeError::Reply { why });
+                Some(leader) => {
+                    match self.forward(request, leader, command, retry, attempts.deadline).await {
+                        Ok(Forwarded::Reply(reply)) => {
+                            return (self.decode_reply)(reply).map_err(|why| ProposeError::Reply { why });
+                        }
+                        Ok(Forwarded::Applied(index, reply)) => Ok((index, reply)),
+                        Err(refusal) => Err(refusal),
                     }
-                    Err(refusal) => Err(refusal),
-                },
+                }
                 None => {
-                    let arrival = Some(admitted.arrival);
-                    let here = self.propose_locally(request, command.clone(), arrival, attempts.deadline);
-                    here.await.map_err(Failed::Refused)
+                    match self.propose_locally(request, command.clone(), Origin::Caller(admitted.arrival)) {
+                        Ok(outcome) => {
+                            self.until_answered(outcome, attempts.deadline).await.map_err(Failed::Refused)
+                        }
+                        Err(refusal) => Err(Failed::Refused(refusal)),
+                    }
                 }
             };
             let last = match result {
@@ -136,22 +150,32 @@ impl Shared {
         })
     }
 
-    /// Proposes to the local core and waits for the reply.
-    pub(super) async fn propose_locally(
+    /// Proposes to the local core. This is not part of [`Shared::until_answered`], to keep that future small.
+    pub(super) fn propose_locally(
         &self,
         request: &Request,
         command: Bytes,
-        arrival: Option<Arrival>,
-        deadline: Instant,
-    ) -> ProposalOutcome {
+        origin: Origin,
+    ) -> Result<oneshot::Receiver<ProposalOutcome>, Refusal> {
         let (sender, outcome) = oneshot::channel();
         let mut answer = Responder::new(sender, request.replicate());
-        answer.arrival = arrival;
+        match origin {
+            Origin::Caller(arrival) => answer.arrival = Some(arrival),
+            Origin::Peer(ticket) => answer.ticket = ticket,
+        }
         let command = match self.stamp.get() {
             Some(stamp) => stamp(command),
             None => command,
         };
         self.inbox.propose(command, answer)?;
+        Ok(outcome)
+    }
+
+    pub(super) async fn until_answered(
+        &self,
+        outcome: oneshot::Receiver<ProposalOutcome>,
+        deadline: Instant,
+    ) -> ProposalOutcome {
         let refusal = match timeout_at(deadline, outcome).await {
             Ok(Ok(Ok(applied))) => return Ok(applied),
             Ok(Ok(Err(refusal))) => refusal,
@@ -161,17 +185,112 @@ impl Shared {
         Err(refusal)
     }
 
-    /// Forwards a command to the leader and returns the encoded reply. Later local reads include the command.
+    /// Forwards a command to the leader and returns the reply. Later local reads include the command.
     ///
     /// Boxed to keep the future of a proposal small, and to compile this in no other crate.
     fn forward<'a>(
         &'a self,
         request: &'a Request,
         leader: NodeId,
-        command: &'a [u8],
+        command: &'a Bytes,
+        retry: Retry,
         deadline: Instant,
-    ) -> Pin<Box<dyn Future<Output = Result<Bytes, Failed>> + Send + 'a>> {
-        Box::pin(self.forward_in_newest_format(request, leader, command, deadline))
+    ) -> Pin<Box<dyn Future<Output = Result<Forwarded, Failed>> + Send + 'a>> {
+        Box::pin(async move {
+            let term = self.leadership.get().term;
+            if let Some(tickets) = self.tickets_for(term, command) {
+                match self.forward_with_ticket(tickets, request, leader, command, deadline).await {
+                    // Releases up to 0.1.2 refuse the request in this way. Any other cause refuses the retry too.
+                    Err(Failed::Refused(Refusal::Other(_))) => self.acknowledged.use_plain_replies(term),
+                    result => return result,
+                }
+            }
+
+            let is_resent = retry == Retry::Never && self.callers_resend.load(Relaxed);
+            tokio::select! {
+                biased;
+                reply = self.forward_in_newest_format(request, leader, command, deadline) => reply.map(Forwarded::Reply),
+                () = self.until_replaced(term), if is_resent => {
+                    Err(Refusal::Unknown(format!("node {leader} was replaced before it responded")).into())
+                }
+            }
+        })
+    }
+
+    /// Returns the tickets, if the leader of `term` takes one with `command`.
+    fn tickets_for(&self, term: Term, command: &Bytes) -> Option<&Tickets> {
+        let tickets =
+            self.tickets.get().filter(|_| self.acknowledged.reply_format(term) == ReplyFormat::Indexed)?;
+        let fits = self.inbox.limits().fits(command.len() + tickets.overhead());
+        fits.then_some(tickets)
+    }
+
+    /// Sends the command until the leader answers, or this node's log shows what has become of it.
+    async fn forward_with_ticket(
+        &self,
+        tickets: &Tickets,
+        request: &Request,
+        leader: NodeId,
+        command: &[u8],
+        deadline: Instant,
+    ) -> Result<Forwarded, Failed> {
+        let (mut held, command) = tickets.issue(|| self.leadership.get().term, command);
+        let ticket = held.ticket;
+
+        let sending = async {
+            let send =
+                || self.exchange(request, leader, Some(ticket), &command, ReplyFormat::Indexed, deadline);
+            let why = match send().await {
+                Err(Failed::Refused(Refusal::Unknown(why))) => why,
+                result => return result,
+            };
+
+            // The first copy may still be appended, so no later refusal is final.
+            let mut attempts = Attempts::until(deadline);
+            while attempts.backoff(false, &self.leader_changed).await {
+                if self.leadership.get().term == ticket.term
+                    && let Ok(reply) = send().await
+                {
+                    return Ok(reply);
+                }
+            }
+            Err(Refusal::Unknown(why).into())
+        };
+
+        let own_log = async {
+            if let Ok(outcome) = (&mut held.outcome).await {
+                return outcome;
+            }
+
+            // This node has skipped entries with a snapshot, but the leader can still answer.
+            self.until_replaced(ticket.term).await;
+            Err(Refusal::Unknown(SKIPPED.into()))
+        };
+
+        tokio::select! {
+            biased;
+            reply = sending => self.record_index(leader, reply?).map(Forwarded::Reply),
+            outcome = own_log => Ok(outcome.map(|(index, reply)| Forwarded::Applied(index, reply))?),
+        }
+    }
+
+    /// Removes the index from the leader's reply, and has later local reads wait for it.
+    fn record_index(&self, leader: NodeId, mut reply: Bytes) -> Result<Bytes, Failed> {
+        let index = forward::take_index(&mut reply).map_err(|error| self.unreadable(leader, &error))?;
+        self.acknowledged.record_forwarded(index);
+        Ok(reply)
+    }
+
+    /// Completes once this node knows the leader of a term after `term`.
+    async fn until_replaced(&self, term: Term) {
+        loop {
+            let changed = self.leader_changed.notified();
+            let now = self.leadership.get();
+            if now.term > term && now.leader.is_some() {
+                return;
+            }
+            changed.await;
+        }
     }
 
     async fn forward_in_newest_format(
@@ -183,13 +302,8 @@ impl Shared {
     ) -> Result<Bytes, Failed> {
         let term = self.leadership.get().term;
         if self.acknowledged.reply_format(term) == ReplyFormat::Indexed {
-            match self.exchange(request, leader, command, ReplyFormat::Indexed, deadline).await {
-                Ok(mut reply) => {
-                    let index =
-                        forward::take_index(&mut reply).map_err(|error| self.unreadable(leader, &error))?;
-                    self.acknowledged.record_forwarded(index);
-                    return Ok(reply);
-                }
+            match self.exchange(request, leader, None, command, ReplyFormat::Indexed, deadline).await {
+                Ok(reply) => return self.record_index(leader, reply),
                 // Releases up to 0.1.2 refuse the request in this way. Any other cause refuses the retry too.
                 Err(Failed::Refused(Refusal::Other(_))) => self.acknowledged.use_plain_replies(term),
                 Err(failed) => return Err(failed),
@@ -208,7 +322,7 @@ impl Shared {
         command: &[u8],
         deadline: Instant,
     ) -> Result<Bytes, Failed> {
-        let reply = self.exchange(request, leader, command, ReplyFormat::Plain, deadline).await?;
+        let reply = self.exchange(request, leader, None, command, ReplyFormat::Plain, deadline).await?;
 
         match timeout_at(deadline, self.catch_up()).await {
             Ok(Ok(index)) => self.acknowledged.record_local(index),
@@ -224,6 +338,7 @@ impl Shared {
         &self,
         request: &Request,
         leader: NodeId,
+        ticket: Option<Ticket>,
         command: &[u8],
         format: ReplyFormat,
         deadline: Instant,
@@ -235,7 +350,7 @@ impl Shared {
             return Err(Failed::NotDelivered(format!("no transport to reach node {leader}")));
         };
         let (span, trace) = request.forward(leader);
-        let request = forward::encode_request(command, trace, format);
+        let request = forward::encode_request(ticket, command, trace, format);
         let (bytes, bound) = (request.len(), transport.longest_request());
         if bytes > bound {
             return Err(Refusal::TooBig { bytes: bytes as u64, bound: bound as u64 }.into());
@@ -302,6 +417,14 @@ impl Shared {
             Refusal::Unknown(why) => ProposeError::Unknown { why },
         }
     }
+}
+
+/// The success of a forwarded proposal.
+enum Forwarded {
+    /// The leader's encoded reply.
+    Reply(Bytes),
+    /// This node has applied the command before the leader's reply came.
+    Applied(Index, AnyReply),
 }
 
 /// Why one attempt to propose failed.

@@ -19,7 +19,11 @@ impl Attempts {
     const MAX_PAUSE: Duration = Duration::from_millis(100);
 
     pub(super) fn new(timeout: Duration) -> Self {
-        Self { deadline: Instant::now() + timeout, pause: Duration::from_millis(5), skipped_pause: false }
+        Self::until(Instant::now() + timeout)
+    }
+
+    pub(super) const fn until(deadline: Instant) -> Self {
+        Self { deadline, pause: Duration::from_millis(5), skipped_pause: false }
     }
 
     /// Waits for the backoff or a leader change. Returns `false` if the deadline leaves no time for another

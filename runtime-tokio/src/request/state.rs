@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{GroupId, Index, Message, NodeId, RoleKind, Snapshot, Term};
+use quorate_core::{GroupId, Index, Message, NodeId, RoleKind, Snapshot, Term, driver::internal::Report};
 use tokio::sync::{Notify, watch};
 
 use super::{
@@ -18,6 +18,7 @@ use super::{
     feed_log::NodeLog,
     inbox::{Inbox, Limits},
     published::Published,
+    tickets::Tickets,
 };
 use crate::{
     divergence::{DivergenceDetector, Findings},
@@ -26,10 +27,11 @@ use crate::{
     host,
     snapshot::SnapshotGuard,
     telemetry::metrics::Meter,
+    transport::forward::Kind,
     types::{
         error::{StopReason, Stopped},
         reply::DecodeReply,
-        status::{Counters, Leadership, Progress, count},
+        status::{Counters, Leadership, Progress, Stalled, count},
     },
 };
 
@@ -67,8 +69,11 @@ pub(crate) struct Shared {
     pub(crate) is_replacing_state: AtomicBool,
     /// The position before the first entry, if the log began there at the start.
     pub(crate) origin: OnceLock<Snapshot>,
-    /// See [`Builder::leader_preference`](crate::Builder::leader_preference). Set at startup, unless it is 0.
-    pub(super) preference: OnceLock<u8>,
+    pub(crate) stalled: Published<Option<Stalled>>,
+    /// Set at startup, if the node sends proposals again.
+    pub(crate) tickets: OnceLock<Tickets>,
+    /// See [`Resend::ByCaller`](super::Resend::ByCaller).
+    pub(crate) callers_resend: AtomicBool,
     /// What `detector` has found.
     pub(crate) findings: Findings,
     /// Recently applied entries, for feeds.
@@ -123,7 +128,9 @@ impl Shared {
             waiting_peers: Arc::default(),
             is_replacing_state: AtomicBool::new(false),
             origin: OnceLock::new(),
-            preference: OnceLock::new(),
+            stalled: Published::new(None, is_virtual),
+            tickets: OnceLock::new(),
+            callers_resend: AtomicBool::new(false),
             findings: Findings::default(),
             // The apply worker sets the start index once it has restored the state.
             recent: Arc::new(Recent::new(Index(0), feed_bytes, NodeLog::new(shared.clone()))),
@@ -168,6 +175,14 @@ impl Shared {
         self.meter.sent(message.class());
         if let Some(transport) = &self.host.transport {
             transport.send(self.group, to, message);
+        }
+    }
+
+    /// Sends a report on this node to a peer, without waiting for the outcome.
+    pub(crate) fn send_report(&self, to: NodeId, report: Report) {
+        if let Some(transport) = &self.host.transport {
+            let request = [&Kind::Fitness.head()[..], &report.to_bytes()].concat();
+            drop(self.host.runtime.spawn(transport.forward(self.group, to, request.into())));
         }
     }
 

@@ -15,11 +15,14 @@
 //! refuse these kinds.
 //!
 //! Request kind `3` is a report of state hashes; see `divergence`. Kind `4` is a checkpoint of the sender's
-//! run history; see [`History`](quorate_core::driver::History). Kind `5` claims leadership; see
-//! `request::preference`.
+//! run history; see [`History`](quorate_core::driver::History). Kind `8` is a report of how well the sender could lead, as
+//! `quorate.v1.Report`. Both have an empty response. With kind `5`, releases up to 0.1.2 claim leadership, which is refused.
+//!
+//! Kind `9` is followed by a [`Ticket`] and a whole request of kind `6` or `7`. The ticket is its issuer, its number, the
+//! oldest number and the term, in 8 bytes each.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_core::{Index, NodeId};
+use quorate_core::{Index, NodeId, Term};
 
 use crate::{telemetry::trace::TraceContext, types::error::Refusal};
 
@@ -37,12 +40,15 @@ pub(crate) enum Kind {
     Report = 3,
     /// A position in the sender's run history. The host handles it, whatever group it names.
     Checkpoint = 4,
-    /// A follower's claim to leadership.
-    Claim = 5,
+    // Releases up to 0.1.2 claim leadership with 5.
     /// A proposal whose sender wants the entry's index with the reply.
     ProposeIndexed = 6,
     /// The same, with a trace context.
     ProposeIndexedTraced = 7,
+    /// How well the sender could lead.
+    Fitness = 8,
+    /// A proposal that must be appended at most once.
+    Ticketed = 9,
 }
 
 impl Kind {
@@ -70,6 +76,21 @@ pub(crate) enum ReplyFormat {
     Indexed,
 }
 
+/// What a leader is told about the [ticket](crate::request::tickets) of a command.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Ticket {
+    /// Tells the sender's run of this group from all others.
+    pub(crate) issuer: u64,
+    pub(crate) number: u64,
+    /// The sender waits for no ticket before this one.
+    pub(crate) oldest: u64,
+    /// The only term in which the command may be appended.
+    pub(crate) term: Term,
+}
+
+/// The size of a [`Ticket`] in a request, with its header.
+pub(crate) const TICKET_BYTES: usize = 2 + 4 * 8;
+
 /// Error texts are only for display, and are truncated to this length.
 const MAX_TEXT: usize = 1024;
 
@@ -86,9 +107,19 @@ pub(crate) enum DecodeError {
     Trace,
 }
 
-/// Encodes a command and its trace context as a request.
-pub(crate) fn encode_request(command: &[u8], trace: Option<TraceContext>, format: ReplyFormat) -> Bytes {
-    let mut request = BytesMut::with_capacity(2 + TraceContext::BYTES + command.len());
+/// Encodes a command, its trace context and its ticket as a request.
+pub(crate) fn encode_request(
+    ticket: Option<Ticket>,
+    command: &[u8],
+    trace: Option<TraceContext>,
+    format: ReplyFormat,
+) -> Bytes {
+    let mut request = BytesMut::with_capacity(TICKET_BYTES + 2 + TraceContext::BYTES + command.len());
+    if let Some(Ticket { issuer, number, oldest, term }) = ticket {
+        request.put_slice(&Kind::Ticketed.head());
+        [issuer, number, oldest, term.0].into_iter().for_each(|field| request.put_u64_le(field));
+    }
+
     request.put_slice(&Kind::of_proposal(trace.is_some(), format).head());
     if let Some(trace) = trace {
         request.put_slice(&trace.to_bytes());
@@ -97,7 +128,18 @@ pub(crate) fn encode_request(command: &[u8], trace: Option<TraceContext>, format
     request.freeze()
 }
 
-/// Decodes a request into the arguments of [`encode_request`].
+/// Removes the ticket from a request that has one.
+pub(crate) fn take_ticket(request: &mut Bytes) -> Result<Option<Ticket>, DecodeError> {
+    if !request.starts_with(&Kind::Ticketed.head()) {
+        return Ok(None);
+    }
+    take_head(request)?;
+
+    let mut next = || take_u64(request);
+    Ok(Some(Ticket { issuer: next()?, number: next()?, oldest: next()?, term: Term(next()?) }))
+}
+
+/// Decodes a request without a ticket into its command, trace context and reply format.
 pub(crate) fn decode_request(
     mut request: Bytes,
 ) -> Result<(Bytes, Option<TraceContext>, ReplyFormat), DecodeError> {
@@ -113,8 +155,8 @@ pub(crate) fn decode_request(
         }
     }
 
-    // Reports, checkpoints and claims are dispatched before this point.
-    Err(DecodeError::Kind(kind, "1 to 7"))
+    // The other kinds are dispatched before this point.
+    Err(DecodeError::Kind(kind, "1 to 9"))
 }
 
 /// Encodes the response to a proposal that was applied at `index`.
@@ -215,7 +257,7 @@ mod tests {
         for trace in [None, Some(TraceContext::random())] {
             for format in [ReplyFormat::Plain, ReplyFormat::Indexed] {
                 for command in [Bytes::from_static(b"abc"), Bytes::new()] {
-                    let request = encode_request(&command, trace, format);
+                    let request = encode_request(None, &command, trace, format);
                     assert_eq!(decode_request(request), Ok((command, trace, format)));
                 }
             }
@@ -240,8 +282,8 @@ mod tests {
 
     #[test]
     fn the_encoding_is_stable() {
-        assert_eq!(encode_request(b"abc", None, ReplyFormat::Plain), "\x01\x01abc");
-        assert_eq!(encode_request(b"abc", None, ReplyFormat::Indexed), "\x01\x06abc");
+        assert_eq!(encode_request(None, b"abc", None, ReplyFormat::Plain), "\x01\x01abc");
+        assert_eq!(encode_request(None, b"abc", None, ReplyFormat::Indexed), "\x01\x06abc");
         assert_eq!(encode_applied(Index(9), b"ok", ReplyFormat::Plain), "\x01\0ok");
         assert_eq!(encode_applied(Index(9), b"ok", ReplyFormat::Indexed), "\x01\0\x09\0\0\0\0\0\0\0ok");
     }
@@ -251,7 +293,7 @@ mod tests {
         assert_eq!(decode_request(Bytes::new()), Err(DecodeError::Short));
         assert_eq!(decode_request(Bytes::from_static(&[2, 1])), Err(DecodeError::Version(2)));
         assert!(matches!(decode_request(Bytes::from_static(&[1, 9])), Err(DecodeError::Kind(9, _))));
-        let traced = encode_request(b"", Some(TraceContext::random()), ReplyFormat::Indexed);
+        let traced = encode_request(None, b"", Some(TraceContext::random()), ReplyFormat::Indexed);
         for len in 0..traced.len() {
             assert_eq!(decode_request(traced.slice(..len)), Err(DecodeError::Short), "{len} bytes");
         }

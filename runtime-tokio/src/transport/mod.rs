@@ -78,6 +78,12 @@ pub trait Inbound: Send + Sync + 'static {
     /// Never blocks, and does nothing by default. A transport that can't detect this need not call it.
     fn ended(&self, _peer: NodeId) {}
 
+    /// Reports that `peer` has not answered for much longer than usual, although its connection is open. If it is the
+    /// leader, that counts like [`Inbound::ended`]. Call [`Inbound::reachable`] if it answers after all.
+    ///
+    /// Never blocks, and does nothing by default. A transport that can't detect this need not call it.
+    fn silent(&self, _peer: NodeId) {}
+
     /// Reports that `peer` is reachable, for the first time or again. A message from the peer implies the
     /// same. Never blocks, and does nothing by default. A transport that can't detect this need not call it.
     fn reachable(&self, _peer: NodeId) {}

@@ -49,6 +49,16 @@ impl Progress {
     }
 }
 
+/// The part of a node that has made no progress for several election timeouts. Not a stable interface.
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stalled {
+    /// Its store finishes no write.
+    Store,
+    /// Its state machine is stuck, or far behind.
+    StateMachine,
+}
+
 /// A node's Raft state and its counters since it started.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeStatus {

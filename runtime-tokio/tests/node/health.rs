@@ -7,7 +7,7 @@ use quorate_runtime_tokio::{MemoryNetwork, Node};
 
 use crate::{
     quiescence::{replaced, start},
-    support::{Cluster, ELECTION, WORK, Words, spawn_propose, until_status, within},
+    support::{Cluster, ELECTION, WORK, Words, until_status, within},
 };
 
 /// Longer than the stall timeout, and shorter than the request timeout.
@@ -32,18 +32,60 @@ async fn leader_with_a_stalled_disk_transfers_leadership() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stalled_leader_steps_down_if_the_transfer_fails() {
+async fn stalled_leader_stays_if_no_disk_is_better() {
+    let cluster = Cluster::in_virtual_time(3).started(|builder| builder).await;
+    let leader = cluster.node(cluster.leader().await);
+    within(leader.propose("before")).await.unwrap();
+    let before = *leader.leadership().borrow();
+
+    cluster.ids().into_iter().for_each(|id| cluster.set_store_time(id, ELECTION * 2));
+    for _ in 0..10 {
+        within(leader.propose("slow")).await.unwrap();
+    }
+    assert_eq!(*leader.leadership().borrow(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_leader_stays_if_all_disks_hang() {
+    let cluster =
+        Cluster::in_virtual_time(3).started(|builder| builder.disk_stall_timeout(ELECTION / 4)).await;
+    let leader = cluster.node(cluster.leader().await);
+    within(leader.propose("before")).await.unwrap();
+    let before = *leader.leadership().borrow();
+
+    cluster.ids().into_iter().for_each(|id| cluster.set_store_time(id, STUCK));
+    within(leader.propose("stuck")).await.unwrap();
+    assert_eq!(*leader.leadership().borrow(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_hands_over_to_the_node_that_reaches_everybody() {
     let cluster = Cluster::in_virtual_time(3).started(|builder| builder).await;
     let leader = cluster.leader().await;
-    within(cluster.node(leader).propose("before")).await.unwrap();
-    // The followers answer heartbeats but persist nothing, so none catches up with the leader.
-    cluster.ids().into_iter().for_each(|id| cluster.set_store_time(id, STUCK));
-    let _lost_or_not = spawn_propose(cluster.node(leader), "stuck");
-    let stepped_down = cluster.node(leader).until(|now| now.leadership.leader != Some(leader));
-    within(stepped_down).await.unwrap();
-    cluster.ids().into_iter().for_each(|id| cluster.set_store_time(id, WORK));
-    let next = cluster.leader().await;
-    within(cluster.node(next).propose("after")).await.unwrap();
+    let term = cluster.node(leader).leadership().borrow().term;
+    let [cut_off, bridge] = cluster.others(leader)[..] else { panic!() };
+
+    cluster.network.cut(leader, cut_off);
+    within(cluster.node(cut_off).propose("word")).await.unwrap();
+    tokio::time::sleep(ELECTION * 100).await;
+    let now = *cluster.node(cut_off).leadership().borrow();
+    assert_eq!((now.leader, now.term.0), (Some(bridge), term.0 + 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_with_a_slow_disk_hands_over_once() {
+    let cluster = Cluster::in_virtual_time(3).started(|builder| builder).await;
+    let slow = cluster.leader().await;
+    let term = cluster.node(slow).leadership().borrow().term;
+    cluster.set_store_time(slow, Duration::from_millis(100));
+
+    let client = cluster.node(cluster.others(slow)[0]);
+    for _ in 0..100 {
+        within(client.propose("word")).await.unwrap();
+        tokio::time::sleep(ELECTION / 4).await;
+    }
+    assert_ne!(cluster.leader().await, slow);
+    assert_eq!(client.leadership().borrow().term.0, term.0 + 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -23,6 +23,7 @@ mod preference;
 mod quiescence;
 mod record;
 mod reexports;
+mod resend;
 mod safeguards;
 mod sessions;
 mod single;

@@ -32,6 +32,17 @@ async fn preferred_node_takes_over_with_backoff() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn preferred_node_takes_over_a_quiescent_group() {
+    let mut cluster = Cluster::in_virtual_time(3);
+    for id in cluster.ids() {
+        let preference = u8::from(id == NodeId(3));
+        cluster.start_node(id, |builder| builder.leader_preference(preference).quiesce_after(ELECTION)).await;
+    }
+    assert_ne!(cluster.leader().await, NodeId(3));
+    until_leads(&cluster, NodeId(3)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn equal_preferences_cause_no_transfer() {
     let cluster = start([7, 7, 7]).await;
     let leader = cluster.leader().await;

@@ -19,6 +19,9 @@ use crate::{
     report::stats::Count,
 };
 
+/// Counts the transfers that a `Driver` has started by itself.
+pub(crate) const HANDOVERS: &str = "handovers to a better member";
+
 /// How long the cluster may go without progress, in election timeouts.
 const PATIENCE: u64 = 60;
 
@@ -56,7 +59,7 @@ enum Stage {
     /// An idle group that lost its leader elects another before `until`.
     Orphaned { until: u64 },
     /// The leader of `term` stays in place until `until`, and no term exceeds `highest`.
-    Steady { term: u64, highest: u64, until: u64 },
+    Steady { term: u64, highest: u64, until: u64, handovers: u64 },
 }
 
 impl Liveness {
@@ -241,7 +244,7 @@ impl World {
                     self.cut_off_a_follower();
                     let until = self.now + 8 * self.plan.election();
                     let highest = self.highest_term();
-                    self.liveness.stage = Stage::Steady { term, highest, until };
+                    self.liveness.stage = Stage::Steady { term, highest, until, handovers: self.handovers() };
                 }
             }
             Stage::Handover { to, until } => {
@@ -284,11 +287,14 @@ impl World {
                     self.liveness.deadline = self.now + PATIENCE * self.plan.election();
                 }
             }
-            Stage::Steady { term, highest, until } => {
+            Stage::Steady { term, highest, until, handovers } => {
                 let leads = self.settled_leader().map(|(_, term)| term);
                 // A leader ignores a half-isolated candidate only with check-quorum. Without pre-vote, that
                 // candidate's own term keeps rising.
-                let sticky = self.plan.setup.config.check_quorum;
+                // A `Driver` may also hand over, once, to a member that reaches that node.
+                let handovers = self.handovers() - handovers;
+                ensure!(handovers <= 1, "liveness", "one cut has caused {handovers} handovers");
+                let sticky = self.plan.setup.config.check_quorum && handovers == 0;
                 let promised = self.plan.setup.config.pre_vote && sticky;
                 ensure!(
                     leads == Some(term) || !sticky,
@@ -316,6 +322,10 @@ impl World {
         );
         self.push(heartbeat, Event::Liveness);
         Ok(())
+    }
+
+    fn handovers(&self) -> u64 {
+        self.cluster.counts.iter().find(|(name, _)| *name == HANDOVERS).map_or(0, |(_, count)| count)
     }
 
     /// Picks the target of the final leadership transfer, unless it was tried or non-members could interfere.

@@ -16,8 +16,18 @@ use quorate_sim::{
 use super::{clock, code, progress_bar, silence_panics, write_page, write_schedule};
 
 /// The workloads that run nodes of the `quorate` crate.
-const EMBED_WORKLOADS: &[&str] =
-    &["formation", "upgrade", "learner", "divergence", "restore", "rollback", "timers", "tables", "server"];
+const EMBED_WORKLOADS: &[&str] = &[
+    "formation",
+    "upgrade",
+    "learner",
+    "divergence",
+    "restore",
+    "rollback",
+    "lasting",
+    "timers",
+    "tables",
+    "server",
+];
 
 #[derive(clap::Args)]
 pub(crate) struct Args {

@@ -10,7 +10,7 @@ use quorate_core::{
     Rejected, SendSnapshot, Token,
     driver::{
         Action, ApplyJob, Error, History, Input, Options, Packet, StoreJob,
-        internal::{self, Core, MachineWork, NodeRules, STALL_TOKEN, Start},
+        internal::{self, Core, HANDOVER_TOKEN, MachineWork, NodeRules, Start},
     },
 };
 
@@ -43,7 +43,7 @@ pub(crate) struct Driven {
     /// The message id of each candidate's latest request, which the screen may hold.
     requests: BTreeMap<NodeId, u64>,
     /// The ghost state's token for the transfer that the driver has started.
-    stall_token: Option<Token>,
+    handover_token: Option<Token>,
 }
 
 /// The packet in which a driver has sent a message.
@@ -54,11 +54,11 @@ pub(crate) struct Carrier {
     pub(super) start: u64,
 }
 
-/// A greeting that a driver has sent.
+/// A greeting or a report that a driver has sent.
 #[derive(Clone, Debug)]
 pub(super) struct Greeting {
     pub(super) packet: Packet,
-    /// The receiver had lost state that the sender had seen.
+    /// It is a greeting, and the receiver had lost state that the sender had seen.
     pub(super) is_from_witness: bool,
 }
 
@@ -109,7 +109,7 @@ impl Driven {
             actions: VecDeque::new(),
             transfers: Vec::new(),
             requests: BTreeMap::new(),
-            stall_token: None,
+            handover_token: None,
         }
     }
 
@@ -142,12 +142,12 @@ impl Checked<'_> {
                 id = if is_request(message) { self.driven().requests[from] } else { delivered };
                 self.cluster.note_traffic(slot, *from, start, is_request(message) && id != delivered)?;
             }
-            CoreInput::TransferLeadership { token, .. } if *token == STALL_TOKEN => {
+            CoreInput::TransferLeadership { token, .. } if *token == HANDOVER_TOKEN => {
                 *token = Token(self.cluster.ghost.next_token());
-                self.driven().stall_token = Some(*token);
+                self.driven().handover_token = Some(*token);
                 let life = self.cluster.nodes[slot].life;
                 self.cluster.ghost.ask(slot, life, Request::Transfer { term: 0, told: false }, 1);
-                self.cluster.counts.add_named("transfers after a stall", 1);
+                self.cluster.counts.add_named(crate::check::liveness::HANDOVERS, 1);
             }
             _ => {}
         }
@@ -158,8 +158,8 @@ impl Checked<'_> {
             match action {
                 CoreAction::SendSnapshot(send) => driven.transfers.push(send),
                 CoreAction::Resolve { mut tokens, outcome } => {
-                    if driven.stall_token == Some(tokens.first) {
-                        tokens.first = STALL_TOKEN;
+                    if driven.handover_token == Some(tokens.first) {
+                        tokens.first = HANDOVER_TOKEN;
                     }
                     driven.actions.push_back(CoreAction::Resolve { tokens, outcome });
                 }
@@ -402,9 +402,11 @@ impl Cluster {
         }
 
         let to = to.0 as usize - 1;
-        self.trace.line(self.now, || format!("n{} greets n{}", slot + 1, to + 1));
+        let is_greeting = internal::is_greeting(&carrier.packet);
+        let verb = if is_greeting { "greets" } else { "reports to" };
+        self.trace.line(self.now, || format!("n{} {verb} n{}", slot + 1, to + 1));
 
-        let is_from_witness = self.is_witness(slot, to);
+        let is_from_witness = is_greeting && self.is_witness(slot, to);
         let greetings = self.greetings.entry((slot, to)).or_default();
         self.outcome.greetings.push((to, greetings.len() as u32));
         greetings.push(Greeting { packet: carrier.packet, is_from_witness });

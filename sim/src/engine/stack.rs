@@ -36,6 +36,7 @@ impl Stack {
                     | "upgrade"
                     | "learner"
                     | "divergence"
+                    | "lasting"
                     | "restore"
                     | "rollback"
                     | "timers"

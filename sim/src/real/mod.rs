@@ -31,7 +31,10 @@ pub(crate) fn run(options: &Options, custom: &Custom, trace: Trace) -> (Result<R
         (None, Some("tables")) => return formation::service::run(options, trace, formation::service::ledger),
         #[cfg(feature = "server")]
         (None, Some("server")) => return formation::server::run(options, trace),
-        (None, Some("formation" | "upgrade" | "learner" | "divergence" | "restore" | "rollback")) => {
+        (
+            None,
+            Some("formation" | "upgrade" | "learner" | "divergence" | "restore" | "rollback" | "lasting"),
+        ) => {
             return formation::run(options, trace);
         }
         (None, _) => {}

@@ -93,6 +93,12 @@ fn rollbacks_reach_their_rare_paths() {
 }
 
 #[test]
+fn lasting_faults_are_reproducible_and_reach_their_paths() {
+    let counts = ["leaders replaced", "machines replaced", "seats taken by a standby"];
+    check_workload("lasting", Options::new(0), 8, counts);
+}
+
+#[test]
 fn restores_are_reproducible_and_reach_their_paths() {
     check_workload("restore", short(0), 3, ["backups restored", "nodes admitted", Count::Crashes.name()]);
 }

@@ -40,6 +40,7 @@ pub(super) trait AnyStore<'a> {
     fn recover(&mut self, group: GroupId) -> Result<Recovered, Trouble>;
     fn recover_many(&mut self, groups: &[GroupId]) -> Result<Vec<Recovered>, Trouble>;
     fn commit(&mut self, writes: &[Write]) -> Result<(), Trouble>;
+    fn commit_with_metadata(&mut self, writes: &[Write], metadata: &[u8]) -> Result<(), Trouble>;
     fn settle(&mut self) -> Result<(), Trouble>;
     fn recover_for_repair(&mut self, group: GroupId) -> Result<Recovered, Trouble>;
     fn set_commit_hint(&mut self, group: GroupId, index: Index);
@@ -149,6 +150,11 @@ impl<'a, S: Store> AnyStore<'a> for Erased<'a, S, S::Error> {
     fn commit(&mut self, writes: &[Write]) -> Result<(), Trouble> {
         let result = self.it.commit(writes);
         result.map_err(|error| Trouble { refused: S::refused(&error), ..Trouble::of(self.judge, &error) })
+    }
+
+    fn commit_with_metadata(&mut self, writes: &[Write], metadata: &[u8]) -> Result<(), Trouble> {
+        let result = self.it.commit_with_metadata(writes, metadata);
+        self.tell(result)
     }
 
     fn settle(&mut self) -> Result<(), Trouble> {

@@ -16,7 +16,8 @@ use super::{
 pub fn keeps_metadata(setup: &impl Setup) {
     let mut subject = Subject::new(setup, "metadata");
     let (mut expected, origin) = (subject.store().metadata().map(|_| Vec::new()), subject.store().origin());
-    for next in [vec![7; 20_000], Vec::new(), b"history".to_vec(), Vec::new()] {
+    let values = [vec![7; 20_000], Vec::new(), b"history".to_vec(), vec![8; 20_000], Vec::new(), Vec::new()];
+    for (step, next) in values.into_iter().enumerate() {
         for _ in 0..2 {
             if (subject.store().metadata(), subject.store().origin()) != (expected.clone(), origin) {
                 subject.fail("the metadata is not what was last set, or the origin has changed");
@@ -25,8 +26,13 @@ pub fn keeps_metadata(setup: &impl Setup) {
             subject.reopen();
         }
         if let Some(expected) = &mut expected {
-            let set = subject.store().set_metadata(&next);
-            subject.good("setting the metadata", set);
+            if step < 2 {
+                let set = subject.store().set_metadata(&next);
+                subject.good("setting the metadata", set);
+            } else {
+                subject.append_with_metadata(&next);
+                subject.reopen();
+            }
             *expected = next;
         }
     }

@@ -100,6 +100,15 @@ impl<'a> Subject<'a> {
         self.commit(&spec);
     }
 
+    pub(super) fn append_with_metadata(&mut self, metadata: &[u8]) {
+        let spec = self.entries(1, self.model.last().index.0 + 1, &[20]);
+        let write = spec.mint(self.incarnation, self.next);
+        let result = self.store().commit_with_metadata(&[write], metadata);
+        self.good(&format!("the commit [{spec}] with metadata"), result);
+        self.next += 1;
+        self.model.apply(&spec);
+    }
+
     pub(super) fn truncate(&mut self, from: u64, then: Option<(u64, usize)>) {
         let mut spec = Spec::new(GROUP);
         if let Some((term, count)) = then {

@@ -347,12 +347,16 @@ impl Store for RedbStore {
     }
 
     fn set_metadata(&mut self, metadata: &[u8]) -> Result<(), Error> {
+        self.commit_with_metadata(&[], metadata)
+    }
+
+    fn commit_with_metadata(&mut self, writes: &[Write], metadata: &[u8]) -> Result<(), Error> {
         self.poison.check()?;
         let metadata = Metadata { origin: self.metadata.origin, bytes: metadata.to_vec() };
         self.poison_on_error(|store| {
-            store.transact(|staged, _| {
+            store.transact(|staged, log| {
                 staged.metadata = Some(metadata);
-                Ok(())
+                writes.iter().try_for_each(|write| staged.write(log, write))
             })
         })
     }

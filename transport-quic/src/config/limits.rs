@@ -53,8 +53,8 @@ pub struct Limits {
     /// The keep-alive interval of an idle connection. Must be less than half of `idle_timeout`, so that one
     /// lost packet does not close the connection.
     pub keep_alive: Duration,
-    /// Whether to watch for a peer's port being closed, and to probe it when an acknowledgement is overdue. A closed
-    /// port means that the peer's process has ended, so the connection is closed and a leader is replaced at once. Only
+    /// Whether to ping a peer and probe its port when an acknowledgement is overdue. A leader whose port is closed, or
+    /// that answers no ping, is then replaced without an election timeout. Only
     /// addresses that this node dialled or that are in the address book are probed. Disable this behind a firewall that
     /// rejects non-QUIC datagrams.
     pub probe: bool,

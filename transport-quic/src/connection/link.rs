@@ -102,7 +102,7 @@ async fn run(shared: Arc<Shared>, peer: Arc<Peer>, link: Arc<Link>, inbound: Arc
         }
     }
     if shared.limits.probe {
-        tasks.spawn(probe::watch(shared.clone(), peer.clone(), link.clone()));
+        tasks.spawn(probe::watch(shared.clone(), peer.clone(), link.clone(), inbound.clone()));
     }
     let why = tokio::select! {
         why = link.connection.closed() => why,
@@ -164,6 +164,7 @@ async fn write(peer: &Peer, link: &Link, class: Class) -> Result<(), WriteError>
         }
         let bytes = packer.bytes() as u64;
         stream.write_all_chunks(packer.pieces()).await?;
+        link.written.notify_one();
         packer.clear();
         outbox.counters.sent.add(sent);
         outbox.counters.sent_bytes.add(bytes);

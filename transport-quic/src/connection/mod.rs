@@ -10,6 +10,7 @@ mod claim;
 pub(crate) mod dial;
 mod greeting;
 mod link;
+pub(crate) mod patience;
 pub(crate) mod probe;
 pub(crate) mod revalidate;
 pub(crate) mod socket;

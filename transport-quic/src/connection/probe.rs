@@ -1,4 +1,7 @@
-//! Detects that a peer's process has ended while its host is up, from an ICMP "port unreachable" error.
+//! Notices a peer that has stopped answering, long before its connection times out (decision 45).
+//!
+//! A peer whose acknowledgement is overdue is pinged, and reported as silent if it answers none of the pings. If its host
+//! also sends an ICMP "port unreachable" error, its process has probably ended, and the report comes much sooner.
 //!
 //! On Linux, the connection's own packets [bounce](super::socket::bounces). Other systems report such errors only to
 //! a connected socket, so a one-byte datagram is also sent from one when an acknowledgement is overdue. An open
@@ -15,9 +18,11 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
+use quorate_core::NodeId;
+use quorate_runtime_tokio::Inbound;
 use tokio::{
     net::UdpSocket,
-    time::{MissedTickBehavior, interval, sleep, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 use tracing::{debug, info};
 
@@ -27,8 +32,17 @@ use crate::{
     state::Shared,
 };
 
-/// The number of consecutive checks for which an acknowledgement must be outstanding.
-const MISSED_CHECKS: u32 = 2;
+/// The time between two pings of a silent peer, in addition to two round trips.
+const PING_PAUSE: Duration = Duration::from_millis(25);
+
+/// A peer is reported after this many pings at the earliest. A few may be lost.
+const PINGS: u32 = 6;
+
+/// A silence up to this long may come from this machine or the network, so it adds to the patience with every peer.
+const COMMON_SILENCE: Duration = Duration::from_millis(300);
+
+/// How long the connection to a closed port is kept, in case a firewall has only rejected packets for a moment.
+const LINGER: Duration = Duration::from_millis(300);
 
 /// The time for the peer's last packets to be processed, since an error can overtake them.
 const SETTLE: Duration = Duration::from_millis(2);
@@ -41,16 +55,16 @@ const SILENCE: Duration = Duration::from_millis(6);
 const PROBE: [u8; 1] = [0];
 
 /// Runs for the lifetime of the connection, and closes it if the peer's process ends.
-pub(crate) async fn watch(shared: Arc<Shared>, peer: Arc<Peer>, link: Arc<Link>) {
-    let period = (shared.limits.keep_alive / 4).clamp(Duration::from_millis(20), Duration::from_millis(250));
+pub(crate) async fn watch(shared: Arc<Shared>, peer: Arc<Peer>, link: Arc<Link>, inbound: Arc<dyn Inbound>) {
     let bounced = shared.listener.sockets.bounces.watch(link.connection.remote_address());
+    let watcher = Watcher { shared: &shared, peer: &peer, link: &link, inbound: &*inbound };
     loop {
         tokio::select! {
             () = bounced.notified() => {}
-            () = probe_until_closed(&peer, &link, period) => {}
+            () = watcher.ping_until_closed() => {}
         }
         if let Some(address) = listen_address(&peer, &link)
-            && stays_silent(&link).await
+            && watcher.has_ended().await
         {
             peer.found_ended.add(1);
             link.peer_ended.store(true, Relaxed);
@@ -60,26 +74,131 @@ pub(crate) async fn watch(shared: Arc<Shared>, peer: Arc<Peer>, link: Arc<Link>)
     }
 }
 
-async fn probe_until_closed(peer: &Peer, link: &Link, period: Duration) {
-    let mut ticks = interval(period);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut before = Traffic::of(link);
-    let mut missed = 0;
-    loop {
-        ticks.tick().await;
-        let now = Traffic::of(link);
-        if now.received != before.received {
-            (before, missed) = (now, 0);
-        } else if now.sent != before.sent {
-            missed += 1;
+struct Watcher<'a> {
+    shared: &'a Shared,
+    peer: &'a Peer,
+    link: &'a Link,
+    inbound: &'a (dyn Inbound + 'static),
+}
+
+impl Watcher<'_> {
+    /// Handles each silence of the peer. Returns once a probe finds its port closed.
+    async fn ping_until_closed(&self) {
+        loop {
+            let received = self.until_overdue().await;
+            let began = Instant::now() - self.pause();
+            let patience = self.peer.patience.at_least(self.shared.patience.at_least(self.pause() * PINGS));
+
+            // The pings are counted too, because this process may itself have been paused.
+            let mut is_reported = false;
+            for pings in 1_u32.. {
+                ping(self.link);
+                if self.is_port_closed().await {
+                    return;
+                }
+                if self.received() != received {
+                    break;
+                }
+                if !is_reported && pings >= PINGS && began.elapsed() >= patience {
+                    is_reported = true;
+                    info!(peer = %self.peer.id, "the peer has not answered for {:.0?}", began.elapsed());
+                    self.report(Inbound::silent);
+                }
+            }
+
+            self.peer.patience.learn(began.elapsed());
+            self.shared.patience.learn(began.elapsed().min(COMMON_SILENCE));
+            if is_reported {
+                self.report(Inbound::reachable);
+            }
         }
-        let is_overdue = missed >= MISSED_CHECKS && period * missed > link.connection.rtt() * 4;
-        let Some(address) = listen_address(peer, link).filter(|_| is_overdue) else { continue };
-        match port_is_closed(address, period).await {
-            Ok(true) => return,
-            Ok(false) => {}
-            Err(err) => debug!(peer = %peer.id, %address, "can't tell whether the port is closed: {err}"),
+    }
+
+    /// Waits until something that was sent has gone unacknowledged for a pause. Returns the datagrams received so far.
+    async fn until_overdue(&self) -> u64 {
+        let mut before = Traffic::of(self.link);
+        loop {
+            // Keep-alive packets are sent without notice.
+            let has_written =
+                timeout(self.shared.limits.keep_alive / 2, self.link.written.notified()).await.is_ok();
+            let now = Traffic::of(self.link);
+            let is_waiting = has_written || (now.received == before.received && now.sent != before.sent);
+
+            before = now;
+            if is_waiting {
+                sleep(self.pause()).await;
+                let received = self.received();
+                if received == before.received {
+                    return received;
+                }
+            }
         }
+    }
+
+    /// Probes the peer's port, which takes a pause unless it is closed.
+    async fn is_port_closed(&self) -> bool {
+        let until = Instant::now() + self.pause();
+        if let Some(address) = listen_address(self.peer, self.link) {
+            match port_is_closed(address, self.pause()).await {
+                Ok(true) => return true,
+                Ok(false) => {}
+                Err(err) => {
+                    debug!(peer = %self.peer.id, %address, "can't tell whether the port is closed: {err}");
+                }
+            }
+        }
+        sleep_until(until).await;
+        false
+    }
+
+    /// After an ICMP error, reports the peer if it is silent. Returns whether it stays so.
+    async fn has_ended(&self) -> bool {
+        let began = Instant::now();
+        sleep(SETTLE).await;
+        let received = self.received();
+
+        let patience = self.shared.patience_after_errors.at_least(SILENCE) + self.link.connection.rtt();
+        if self.answers_within(received, patience).await {
+            self.shared
+                .patience_after_errors
+                .learn(began.elapsed().saturating_sub(SETTLE + SILENCE + self.link.connection.rtt()));
+            return false;
+        }
+
+        info!(peer = %self.peer.id, "the peer has not answered for {:.0?}, and its port seems closed", began.elapsed());
+        self.report(Inbound::silent);
+        if !self.answers_within(received, LINGER).await {
+            return true;
+        }
+
+        self.shared.patience_after_errors.learn(began.elapsed());
+        self.report(Inbound::reachable);
+        false
+    }
+
+    async fn answers_within(&self, received: u64, time: Duration) -> bool {
+        let until = Instant::now() + time;
+        while self.received() == received && Instant::now() < until {
+            ping(self.link);
+            sleep_until(until.min(Instant::now() + self.pause())).await;
+        }
+        self.received() != received
+    }
+
+    fn report(&self, report: fn(&(dyn Inbound + 'static), NodeId)) {
+        // A connection that was replaced says nothing about the peer.
+        let _notifications = self.peer.lock_notifications();
+        if self.peer.link().is_some_and(|current| std::ptr::eq(&raw const *current, self.link)) {
+            report(self.inbound, self.peer.id);
+        }
+    }
+
+    fn pause(&self) -> Duration {
+        PING_PAUSE + self.link.connection.rtt() * 2
+    }
+
+    fn received(&self) -> u64 {
+        Traffic::of(self.link).received
     }
 }
 
@@ -97,14 +216,6 @@ pub(crate) fn ping(link: &Link) {
     if let Some(Ok((mut send, _recv))) = link.connection.open_bi().now_or_never() {
         let _already_closed = send.reset(Code::Abandoned.number());
     }
-}
-
-async fn stays_silent(link: &Link) -> bool {
-    sleep(SETTLE).await;
-    let before = Traffic::of(link).received;
-    ping(link);
-    sleep(SILENCE + link.connection.rtt()).await;
-    Traffic::of(link).received == before
 }
 
 /// Counts of datagrams received and of frames sent that require an acknowledgement.

@@ -15,7 +15,7 @@ use std::{
 
 use quinn::Connection;
 use quorate_core::{Class, GroupId, Message, NodeId};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -24,6 +24,7 @@ use crate::{
         address::{PeerAddress, canonical},
         limits::Limits,
     },
+    connection::patience::Patience,
     peer::{
         pending::Calls,
         queue::{Overflow, Queue},
@@ -60,6 +61,7 @@ pub(crate) struct Peer {
     /// since.
     disallows: AtomicBool,
     warnings: RateLimiter,
+    pub(crate) patience: Patience,
     pub(crate) connections: Counter,
     pub(crate) violations: Counter,
     pub(crate) found_ended: Counter,
@@ -92,6 +94,8 @@ pub(crate) struct Link {
     pub(crate) has_own_port: bool,
     /// Whether the connection was closed because the peer's port is closed.
     pub(crate) peer_ended: AtomicBool,
+    /// Notified when something is sent that the peer must acknowledge.
+    pub(crate) written: Notify,
     /// Limits the requests in flight.
     pub(crate) limiter: ConcurrencyLimiter,
     /// Pending short requests.
@@ -114,6 +118,7 @@ impl Link {
             since: Instant::now(),
             has_own_port: false,
             peer_ended: AtomicBool::new(false),
+            written: Notify::new(),
             limiter: ConcurrencyLimiter::new(limits.forwards, limits.forwards_waiting),
             calls: Calls::default(),
             has_calls_stream: AtomicBool::new(false),
@@ -159,6 +164,7 @@ impl Peer {
             connections: Counter::default(),
             violations: Counter::default(),
             found_ended: Counter::default(),
+            patience: Patience::default(),
             forwarded: Counter::default(),
             served: Counter::default(),
             forward_sent_bytes: Counter::default(),

@@ -85,6 +85,7 @@ async fn write(peer: &Peer, link: &Link, mut send: SendStream) -> Result<Infalli
         link.calls.take(&mut packer);
         let bytes = packer.bytes() as u64;
         send.write_all_chunks(packer.pieces()).await?;
+        link.written.notify_one();
         packer.clear();
         peer.forward_sent_bytes.add(bytes);
     }

@@ -139,6 +139,8 @@ pub(crate) struct Inbox {
     touch: Mutex<Vec<Touch>>,
     /// The peers whose process was reported as ended.
     pub(crate) ended: Mutex<Vec<NodeId>>,
+    /// The peers that are reported as silent now.
+    pub(crate) silent: Mutex<Vec<NodeId>>,
     /// Streams that were opened and that nobody has taken yet.
     streams: Mutex<VecDeque<(GroupId, NodeId, BoxStream)>>,
 }
@@ -153,6 +155,7 @@ impl Inbox {
             requests: watch::Sender::new(0),
             touch: Mutex::default(),
             ended: Mutex::default(),
+            silent: Mutex::default(),
             streams: Mutex::default(),
         }
     }
@@ -218,7 +221,12 @@ impl Inbound for Inbox {
         self.ended.lock().unwrap().push(peer);
     }
 
+    fn silent(&self, peer: NodeId) {
+        self.silent.lock().unwrap().push(peer);
+    }
+
     fn reachable(&self, peer: NodeId) {
+        self.silent.lock().unwrap().retain(|other| *other != peer);
         self.touch.lock().unwrap().push(Touch::Made(peer));
     }
 

@@ -2,7 +2,10 @@
 
 use std::{
     net::{SocketAddr, UdpSocket},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -256,11 +259,34 @@ async fn one_bounced_packet_reveals_an_ended_process() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_that_answers_no_pings_is_reported_until_it_does() {
+    static IS_CUT: AtomicBool = AtomicBool::new(false);
+    let cluster = Cluster::of(2);
+    let patient = |mut options: Options| {
+        options.limits.idle_timeout = Duration::from_secs(3600);
+        options
+    };
+    let b = Node::start(&patient(deaf(&cluster, 2)));
+    let mut options = patient(cluster.options(1));
+    options.peers = vec![(b.id, relay(b.address(), |_| IS_CUT.load(Relaxed)).await.into())];
+    let a = Node::start(&options);
+    met(&[&a, &b]).await;
+
+    IS_CUT.store(true, Relaxed);
+    eventually("its silence is reported", || *a.inbox.silent.lock().unwrap() == [b.id]).await;
+    IS_CUT.store(false, Relaxed);
+    eventually("the report is taken back", || a.inbox.silent.lock().unwrap().is_empty()).await;
+    assert_eq!(a.peer(b.id).connections, 1);
+    assert_eq!(*a.inbox.ended.lock().unwrap(), []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connects_despite_a_stale_nat_entry() {
     let cluster = Cluster::of(2);
     let b = Node::start(&deaf(&cluster, 2));
     let mut options = cluster.options(1);
-    options.peers = vec![(b.id, nat_that_swallows(options.listen, b.address()).await.into())];
+    let listen = options.listen;
+    options.peers = vec![(b.id, relay(b.address(), move |from| from == listen).await.into())];
     options.limits.idle_timeout = Duration::from_secs(1);
     let a = Node::start(&options);
     met(&[&a, &b]).await;
@@ -271,21 +297,25 @@ async fn calls_succeed_despite_a_stale_nat_entry() {
     let credentials = Credentials::from_secrets(&[Secret::generate().unwrap()]).unwrap();
     let [a, b] = [(); 2].map(|()| PeerPort::bind("127.0.0.1:0".parse().unwrap(), &credentials).unwrap());
     b.serve(Arc::new(|request| Box::pin(async move { request })));
-    let nat = nat_that_swallows(a.local_addr(), b.local_addr()).await.into();
+    let stale = a.local_addr();
+    let nat = relay(b.local_addr(), move |from| from == stale).await.into();
     within("a call succeeds", async { while a.call(&nat, "hello".into()).await.is_err() {} }).await;
 }
 
-/// Relays datagrams between `target` and its latest client, except those from `swallowed`. Returns its address.
-async fn nat_that_swallows(swallowed: SocketAddr, target: SocketAddr) -> SocketAddr {
+/// Relays datagrams between `target` and its latest client, unless it `drops` their sender. Returns its address.
+async fn relay(target: SocketAddr, drops: impl Fn(SocketAddr) -> bool + Send + 'static) -> SocketAddr {
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
     tokio::spawn(async move {
         let (mut buffer, mut client) = (vec![0; 65_536], None);
         while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
-            if from != swallowed && from != target {
+            if drops(from) {
+                continue;
+            }
+            if from != target {
                 client = Some(from);
             }
-            if let Some(client) = client.filter(|_| from != swallowed) {
+            if let Some(client) = client {
                 drop(socket.send_to(&buffer[..len], if from == target { client } else { target }).await);
             }
         }

@@ -18,7 +18,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_coord_server::node::{self, values};
+use quorate_coord_server::node::{self, Extras, values};
 
 use self::{flags::Flag, settings::Settings};
 use super::{
@@ -93,14 +93,15 @@ fn translate(command_line: Settings, variables: &Variables) -> Result<Plan> {
     for flag in ["experimental-max-learners", "max-learners"] {
         node.max_learners = settings.number(flag)?.unwrap_or(node.max_learners);
     }
-    let http_urls = clients::apply(&mut settings, &mut node)?;
+    let mut extras = Extras::default();
+    extras.http_urls = clients::apply(&mut settings, &mut node)?;
     storage(&settings, &mut node)?;
     backups(&settings, &mut node)?;
     logging(&settings, &mut node)?;
     node.launch.notices = settings.notices;
     node.validate()?;
     known_variables().check(variables, &node)?;
-    Ok(Plan { settings: node, http_urls })
+    Ok(Plan { settings: node, extras })
 }
 
 fn default_data_dir(settings: &Settings, name: &str) -> PathBuf {

@@ -6,7 +6,7 @@ mod otel;
 
 use quorate::cluster::FirstStart;
 use quorate_coord_server::node::{
-    self, ListenUrl, Settings,
+    self, Extras, Settings,
     settings::{SECRET_VARIABLE, Setting},
     values,
 };
@@ -104,8 +104,11 @@ pub(crate) struct Args {
 
 impl Args {
     /// Reads and validates the settings.
-    pub(crate) fn settings(self) -> Result<Settings> {
-        let mut settings = self.flags.sources()?.settings()?;
+    pub(crate) fn plan(self) -> Result<Plan> {
+        let sources = self.flags.sources()?;
+        let mut settings = sources.settings()?;
+        let extras = sources.extras()?;
+
         let variables = variables::environment();
         let mut known = known_variables();
         if self.flags.config.is_none() {
@@ -122,7 +125,7 @@ impl Args {
             self.bootstrap.then_some(FirstStart::Bootstrap).or(self.join.then_some(FirstStart::Join));
         match (settings.validate(), &self.flags.config) {
             (Err(error), Some(file)) if error.exit_code == 1 => Err(error).context(file.display()),
-            (checked, _) => Ok(checked.map(|()| settings)?),
+            (checked, _) => Ok(checked.map(|()| Plan { settings, extras })?),
         }
     }
 }
@@ -160,18 +163,11 @@ fn known_variables() -> Known {
 /// A node to run.
 pub(crate) struct Plan {
     pub(crate) settings: Settings,
-    /// The client listeners that etcd's `--listen-client-http-urls` sets apart.
-    pub(crate) http_urls: Vec<ListenUrl>,
-}
-
-impl From<Settings> for Plan {
-    fn from(settings: Settings) -> Self {
-        Self { settings, http_urls: Vec::new() }
-    }
+    pub(crate) extras: Extras,
 }
 
 /// Sets up logging, and runs the node.
-pub(crate) async fn run(Plan { settings, http_urls }: Plan) -> Result {
+pub(crate) async fn run(Plan { settings, extras }: Plan) -> Result {
     let otel = settings.otlp.as_ref().map(|endpoint| Otel::new(endpoint, instance(&settings))).transpose()?;
     logs::start(&settings, otel.as_ref())?;
     for notice in &settings.launch.notices {
@@ -179,7 +175,7 @@ pub(crate) async fn run(Plan { settings, http_urls }: Plan) -> Result {
     }
     warn_of_literal_names(&settings);
     refuse_data_dir(&settings.data)?;
-    let served = node::run_with(&settings, &http_urls).await;
+    let served = node::run_with(&settings, &extras).await;
     if let Some(otel) = otel {
         otel.end().await;
     }
@@ -217,7 +213,10 @@ mod tests {
     }
 
     fn settings(flags: &str) -> Result<Settings> {
-        Alone::parse_from(["serve"].into_iter().chain(flags.split_whitespace())).args.settings()
+        Alone::parse_from(["serve"].into_iter().chain(flags.split_whitespace()))
+            .args
+            .plan()
+            .map(|plan| plan.settings)
     }
 
     #[test]

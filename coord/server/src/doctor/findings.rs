@@ -10,7 +10,7 @@ use quorate_coord_api::pb::etcdserverpb::StatusResponse;
 use serde_json::{Value, json};
 
 use super::{BackupState, Facts, Node};
-use crate::expiry;
+use crate::{expiry, status::STALLED};
 
 /// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,6 +129,11 @@ fn reachable(facts: &Facts, found: &mut Found) {
                 check,
                 format!("{} has no client URL", describe(node)),
                 "It was never started, or its configuration has no client URL.",
+            ),
+            (Some(why), None) if node.learner => found.problem(
+                check,
+                format!("{} does not answer: {why}", describe(node)),
+                "It has no vote, so the quorum does not depend on it. Check that it is running, or remove it if its machine is gone.",
             ),
             (Some(why), None) => found.problem(
                 check,
@@ -329,7 +334,14 @@ fn lag(facts: &Facts, found: &mut Found) {
     let mut fine = true;
     for (node, _, now) in answering(facts) {
         let behind = committed.saturating_sub(now.raft_applied_index);
-        if behind > BEHIND {
+        if let Some(why) = now.errors.iter().find_map(|error| error.strip_prefix(STALLED)) {
+            fine = false;
+            found.problem(
+                "lag",
+                format!("{} cannot keep up{why}", describe(node)),
+                "It ends its clients' streams, so that they use other nodes. If this lasts, check its disk or replace it.",
+            );
+        } else if behind > BEHIND {
             fine = false;
             found.problem(
                 "lag",

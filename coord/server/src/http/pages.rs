@@ -4,6 +4,7 @@ use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri, header};
 use http_body_util::Full;
 use quorate_coord_api::pb::etcdserverpb::{AlarmMember, AlarmType};
+use quorate_runtime_tokio::Stalled;
 use tokio::task::spawn_blocking;
 use tonic::{Status, body::Body};
 
@@ -117,6 +118,10 @@ impl Pages {
                 if corrupt { Err(Status::data_loss("alarm activated: CORRUPT")) } else { Ok(()) }
             }
             Check::SerializableRead => self.context.read_local(|_machine| ()).await,
+            Check::Disk => match *self.context.node.stalled().borrow() {
+                Some(Stalled::Store) => Err(Status::unavailable(crate::status::of_stall(Stalled::Store))),
+                Some(Stalled::StateMachine) | None => Ok(()),
+            },
             // Stuck commits have no check of their own: probes exclude this one to be independent of a
             // quorum.
             Check::LinearizableRead => match self.stuck_commits() {
@@ -133,11 +138,13 @@ enum Check {
     DataCorruption,
     SerializableRead,
     LinearizableRead,
+    /// The store finishes its writes.
+    Disk,
 }
 
 impl Check {
     /// The checks of `/livez`: whether the process should be restarted.
-    const LIVENESS: [Self; 1] = [Self::SerializableRead];
+    const LIVENESS: [Self; 2] = [Self::SerializableRead, Self::Disk];
     /// The checks of `/readyz`: whether the node should receive requests.
     const ALL: [Self; 3] = [Self::DataCorruption, Self::SerializableRead, Self::LinearizableRead];
 
@@ -146,6 +153,7 @@ impl Check {
             Self::DataCorruption => "data_corruption",
             Self::SerializableRead => "serializable_read",
             Self::LinearizableRead => "linearizable_read",
+            Self::Disk => "disk",
         }
     }
 

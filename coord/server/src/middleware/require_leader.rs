@@ -1,8 +1,8 @@
 //! etcd's require-leader metadata. A client that sets it prefers an immediate error to a node without a
 //! leader, so that it can try another node.
 //!
-//! Streams may still be opened during an election. The clients of a leader that crashes reconnect at just that time,
-//! and may treat the error as final: kube-apiserver ends its own clients' watches.
+//! Calls are still admitted during an election, which must fail no request. Clients may treat the error as final:
+//! kube-apiserver ends its own clients' watches.
 
 use std::{
     future::{Ready, ready},
@@ -22,11 +22,8 @@ use crate::{context::leaderless, status::no_leader};
 
 static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
-/// The streams that [end](crate::context::Context::stream_end) if no leader emerges.
-const STREAMS: [&str; 3] =
-    ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive", "/v3electionpb.Election/Observe"];
-
-/// How long they are admitted after the loss of the leader. A stream that was ended is not admitted again.
+/// How long calls are admitted after the loss of the leader. A stream that was [ended](crate::context::Context::stream_end)
+/// for lack of one is not admitted again.
 const ELECTION: Duration = Duration::from_secs(2);
 
 /// Whether the request requires a leader.
@@ -34,23 +31,16 @@ pub(crate) fn is_set(headers: &HeaderMap) -> bool {
     headers.get(&HAS_LEADER).is_some_and(|value| value == "true")
 }
 
-/// Fails with "no leader" unless the node knows one.
-pub(crate) fn check(node: &Node<Machine>) -> Result<(), Status> {
-    let leader = node.leadership().borrow().leader;
-    leader.map(drop).ok_or_else(no_leader)
-}
-
-/// Middleware that refuses calls that require a leader while there is none.
+/// Tells whether the node knows a leader, or has only just lost it.
 #[derive(Clone, Debug)]
-pub(crate) struct RequireLeader<S> {
+pub(crate) struct LeaderCheck {
     node: Node<Machine>,
-    admits_streams: watch::Receiver<bool>,
-    inner: S,
+    had_leader: watch::Receiver<bool>,
 }
 
-impl<S> RequireLeader<S> {
-    pub(crate) fn new(node: Node<Machine>, inner: S) -> Self {
-        let (sender, admits_streams) = watch::channel(false);
+impl LeaderCheck {
+    pub(crate) fn start(node: Node<Machine>) -> Self {
+        let (sender, had_leader) = watch::channel(false);
         let leadership = node.leadership();
         drop(tokio::spawn(async move {
             tokio::select! {
@@ -59,20 +49,35 @@ impl<S> RequireLeader<S> {
                 () = follow_elections(leadership, &sender) => {}
             }
         }));
-        Self { node, admits_streams, inner }
+        Self { node, had_leader }
     }
 
-    fn is_admitted_stream(&self, path: &str) -> bool {
-        STREAMS.contains(&path) && *self.admits_streams.borrow()
+    /// Fails with "no leader" unless the node knows one, or an election has just begun.
+    pub(crate) fn check(&self) -> Result<(), Status> {
+        let is_admitted = *self.had_leader.borrow() || self.node.leadership().borrow().leader.is_some();
+        is_admitted.then_some(()).ok_or_else(no_leader)
     }
 }
 
 /// Publishes whether the node has known a leader within [`ELECTION`], until it stops.
-async fn follow_elections(mut leadership: watch::Receiver<Leadership>, admits_streams: &watch::Sender<bool>) {
+async fn follow_elections(mut leadership: watch::Receiver<Leadership>, had_leader: &watch::Sender<bool>) {
     while leadership.has_changed().is_ok() && leadership.wait_for(|now| now.leader.is_some()).await.is_ok() {
-        admits_streams.send_replace(true);
+        had_leader.send_replace(true);
         leaderless(&mut leadership, ELECTION).await;
-        admits_streams.send_replace(false);
+        had_leader.send_replace(false);
+    }
+}
+
+/// Middleware that refuses calls that require a leader while there is none.
+#[derive(Clone, Debug)]
+pub(crate) struct RequireLeader<S> {
+    leader: LeaderCheck,
+    inner: S,
+}
+
+impl<S> RequireLeader<S> {
+    pub(crate) const fn new(leader: LeaderCheck, inner: S) -> Self {
+        Self { leader, inner }
     }
 }
 
@@ -87,8 +92,7 @@ impl<S: Service<Request<B>, Response = Response<Body>>, B> Service<Request<B>> f
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         if is_set(request.headers())
-            && !self.is_admitted_stream(request.uri().path())
-            && let Err(status) = check(&self.node)
+            && let Err(status) = self.leader.check()
         {
             return Either::Right(ready(Ok(status.into_http())));
         }

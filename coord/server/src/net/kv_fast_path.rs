@@ -114,7 +114,7 @@ impl KvFastPath {
         async move {
             let answer = async {
                 if needs_leader {
-                    require_leader::check(&self.context.node)?;
+                    self.context.leader_check.check()?;
                 }
                 let (body, context, caller) = (self.read(body).await?, &self.context, &caller);
                 // Boxed because these futures are large and differ in size. Those of `Range` and `Put` just

@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::{
-    Context as _, Result, Settings,
+    Context as _, Extras, Result, Settings,
     certificates::Reload,
     settings::{Certificates, SECRET_VARIABLE, Trust},
     values,
@@ -28,18 +28,22 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between attempts to start during that time.
 const RETRY: Duration = Duration::from_millis(100);
 
+/// The library derives a heartbeat interval, and so accepts no less. Raft still gets the exact setting.
+const MIN_ELECTION_TIMEOUT: Duration = Duration::from_millis(5);
+
 /// Starts the node, and again after it has lost its state.
 pub(super) struct Automatic<'a> {
     settings: &'a Settings,
+    extras: &'a Extras,
     credentials: watch::Sender<Option<Credentials>>,
     /// Locked while the credentials change, so that a member that has just started misses no change.
     member: Arc<Mutex<Weak<Member<Machine>>>>,
 }
 
 impl<'a> Automatic<'a> {
-    pub(super) fn new(settings: &'a Settings) -> Result<Self> {
+    pub(super) fn new(settings: &'a Settings, extras: &'a Extras) -> Result<Self> {
         let credentials = settings.trust().as_ref().map(load).transpose()?;
-        Ok(Self { settings, credentials: watch::Sender::new(credentials), member: Arc::default() })
+        Ok(Self { settings, extras, credentials: watch::Sender::new(credentials), member: Arc::default() })
     }
 
     /// Returns the function that reloads the peer credentials.
@@ -92,8 +96,15 @@ impl<'a> Automatic<'a> {
     fn builder(&self, credentials: Option<Credentials>) -> quorate::Builder {
         let settings = self.settings;
         let mut builder = quorate::builder(&settings.data)
+            .election_timeout(settings.election_timeout.max(MIN_ELECTION_TIMEOUT))
             .max_learners(settings.max_learners)
             .client_urls(settings.client_urls());
+        if let Some(count) = self.extras.voters {
+            builder = builder.voters(count);
+        }
+        if let Some(silence) = self.extras.forget_after {
+            builder = builder.forget_after(silence);
+        }
         if let Some(name) = &settings.name {
             builder = builder.name(name);
         }

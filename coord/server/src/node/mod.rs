@@ -23,5 +23,5 @@ pub use error::Error;
 use error::{Context, Result};
 pub use listen::{Address, ListenUrl};
 pub use run::{run, run_with};
-pub use settings::Settings;
+pub use settings::{Extras, Settings};
 pub use supervise::Event;

@@ -11,11 +11,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::{
     sync::{Mutex, oneshot},
     task::JoinSet,
+    time::timeout,
 };
 use tracing::{info, warn};
 
 use super::{
-    Context as _, Error, Event, ListenUrl, Result, Settings,
+    Context as _, Error, Event, Extras, Result, Settings,
     automatic::Automatic,
     backups::{self, Backups},
     certificates::{self, Reload, Renewals},
@@ -34,6 +35,9 @@ use crate::{
     upkeep::{Expelled, Upkeep},
 };
 
+/// How long a node that stops waits for its threads.
+const STOP_PATIENCE: Duration = Duration::from_secs(15);
+
 /// The shortest interval of watch progress notifications, as in etcd.
 const MIN_WATCH_PROGRESS: Duration = Duration::from_millis(100);
 
@@ -42,21 +46,21 @@ const MIN_WATCH_PROGRESS: Duration = Duration::from_millis(100);
 /// # Errors
 /// If the node can't start, or stops by itself.
 pub async fn run(settings: &Settings) -> Result {
-    run_with(settings, &[]).await
+    run_with(settings, &Extras::default()).await
 }
 
-/// Like [`run`]. If `http_urls` names any of the client listeners, those serve only HTTP and the others only gRPC.
+/// Like [`run`], with further settings.
 ///
 /// # Errors
 /// If the node can't start, or stops by itself.
-pub async fn run_with(settings: &Settings, http_urls: &[ListenUrl]) -> Result {
+pub async fn run_with(settings: &Settings, extras: &Extras) -> Result {
     let stop = Stop::watch(settings.launch.supervised)?;
     // Do everything that can reveal a configuration error first, so that no store is created in that case.
     let reserved = Some(reserve(settings)?);
     // Install the handler first: opening the store can be slow, and an unhandled SIGUSR1 ends the process.
     let dumps = Requests::watch(settings)?;
     let renewals = Renewals::watch(settings)?;
-    let starter = Starter::new(settings)?;
+    let starter = Starter::new(settings, extras)?;
     let tls = certificates::load_clients(settings)?;
     let (monitors, _socket_files) =
         Reserved::new("metrics", &settings.listen_metrics_urls)?.listen(tls.as_ref())?;
@@ -68,7 +72,7 @@ pub async fn run_with(settings: &Settings, http_urls: &[ListenUrl]) -> Result {
     tasks.spawn(monitor.clone().serve(monitors, page.clone(), settings.hosts()));
     let limits = connections(settings.limits());
     let process =
-        Process { settings, http_urls, starter, reserved, stop, dumps, tls, page, limits, expiries, monitor };
+        Process { settings, extras, starter, reserved, stop, dumps, tls, page, limits, expiries, monitor };
     let process = Mutex::new(process);
     let attempt = || async {
         let mut process = process.lock().await;
@@ -77,6 +81,15 @@ pub async fn run_with(settings: &Settings, http_urls: &[ListenUrl]) -> Result {
         result
     };
     restarting(attempt).await.map_err(|error| explain(settings, &error))
+}
+
+/// What was acknowledged is durable, so nothing is lost if this gives up.
+async fn shut_down(member: &Member<Machine>) -> Result {
+    timeout(STOP_PATIENCE, member.shutdown()).await.map_err(|_| {
+        Error::new(format_args!(
+            "the node has not stopped within {STOP_PATIENCE:?}: check whether its disk hangs"
+        ))
+    })
 }
 
 fn explain(settings: &Settings, error: &quorate::Error) -> Error {
@@ -108,10 +121,10 @@ enum Starter<'a> {
 }
 
 impl<'a> Starter<'a> {
-    fn new(settings: &'a Settings) -> Result<Self> {
+    fn new(settings: &'a Settings, extras: &'a Extras) -> Result<Self> {
         match settings.id.zip(settings.cluster) {
             Some((id, cluster)) => Manual::new(settings, id, cluster).map(Self::Manual),
-            None => Automatic::new(settings).map(Self::Automatic),
+            None => Automatic::new(settings, extras).map(Self::Automatic),
         }
     }
 
@@ -142,7 +155,7 @@ impl<'a> Starter<'a> {
 /// The parts that outlive a member that replaces itself.
 struct Process<'a> {
     settings: &'a Settings,
-    http_urls: &'a [ListenUrl],
+    extras: &'a Extras,
     starter: Starter<'a>,
     /// The client addresses, until a member has used them.
     reserved: Option<(Reserved, ReservedProtocols)>,
@@ -172,13 +185,13 @@ impl Process<'_> {
         };
         let Some(member) = started else { return is_ready.map(drop) };
         if !matches!(is_ready, Ok(true)) {
-            member.shutdown().await;
+            shut_down(&member).await.map_err(failed)?;
             return is_ready.map(drop);
         }
         let id = member.raft().id();
         self.page.iter().for_each(|page| page.retire_except(Some(id.0)));
         let served = self.serve_clients(&member, reserved).await;
-        member.shutdown().await;
+        shut_down(&member).await.map_err(failed)?;
         info!(node = %id, "stopped");
         served.map_err(failed)?.map_or(Ok(()), |stopped| Err(stopped.into()))
     }
@@ -236,12 +249,12 @@ impl Process<'_> {
 
     /// Assigns gRPC and HTTP to the client listeners, which are in the order of their URLs.
     fn divide_traffic(&self, listeners: Vec<Listener>) -> Vec<Listener> {
-        if self.http_urls.is_empty() {
+        if self.extras.http_urls.is_empty() {
             return listeners;
         }
 
         let restrict = |(listener, url)| {
-            let traffic = if self.http_urls.contains(&url) { Traffic::Http } else { Traffic::Grpc };
+            let traffic = if self.extras.http_urls.contains(&url) { Traffic::Http } else { Traffic::Grpc };
             Listener::Only(traffic, Box::new(listener))
         };
         listeners.into_iter().zip(self.settings.client_listeners()).map(restrict).collect()

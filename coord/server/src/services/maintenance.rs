@@ -19,7 +19,7 @@ use crate::{
     ETCD_API_VERSION, contacts,
     context::Context,
     doctor::{BackupState, Releases},
-    status::{NO_LEADER, mismatch, of_read, stopped},
+    status::{NO_LEADER, mismatch, of_read, of_stall, stopped},
 };
 
 #[async_trait]
@@ -66,6 +66,7 @@ impl Maintenance for Context {
         // `etcdctl endpoint status` of etcd 3.6 divides by the size.
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX).max(1);
         let no_leader = raft.leader.is_none().then(|| NO_LEADER.to_owned());
+        let stalled = self.node.stalled().borrow().map(of_stall);
         let mut response = Response::new(StatusResponse {
             header: Some(self.header(revision)),
             version: ETCD_API_VERSION.to_owned(),
@@ -74,7 +75,7 @@ impl Maintenance for Context {
             raft_index: raft.commit.0,
             raft_term: raft.term.0,
             raft_applied_index: raft.applied.0,
-            errors: no_leader.into_iter().chain(alarms.iter().map(text)).collect(),
+            errors: no_leader.into_iter().chain(stalled).chain(alarms.iter().map(text)).collect(),
             db_size_in_use: bytes,
             is_learner: !raft.membership.is_voter(id),
             db_size_quota: i64::try_from(self.cluster.quota_bytes).unwrap_or(0),

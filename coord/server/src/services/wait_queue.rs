@@ -137,7 +137,12 @@ impl Context {
                 waiter.cleanup = None;
                 return Ok(self.fill(Some(header)));
             };
-            self.watches.until_deleted(&last.key, header.revision.saturating_add(1)).await;
+            tokio::select! {
+                biased;
+                () = self.watches.until_deleted(&last.key, header.revision.saturating_add(1)) => {}
+                // The waiter would get the lock without ever hearing of it.
+                stalled = self.stalled() => return Err(stalled),
+            }
         }
     }
 

@@ -127,7 +127,7 @@ fn a_leader_whose_store_stalls_hands_over() {
 
     let took = cluster.run_until("another node leads", |cluster| cluster.leader().is_some_and(|id| id != 1));
     assert!((SECOND..1300 * MS).contains(&took), "{took} µs");
-    assert!(cluster.nodes[&1].warnings[0].starts_with("the store has made no progress for 1"));
+    assert!(cluster.nodes[&1].warnings[0].ends_with("because this node's store has stalled"));
 
     cluster.stalled.clear();
     cluster.commit(2);

@@ -51,7 +51,7 @@ fn control_packets_match_the_proto_schema() {
         let control = proto::read(&pool, "quorate.v1.Control", &encode(packet)[HEADER_BYTES..]);
         kinds.extend(control.fields().map(|(field, _)| field.name().to_owned()));
     }
-    assert_eq!(Vec::from_iter(kinds), ["chunk", "greeting", "wanted"]);
+    assert_eq!(Vec::from_iter(kinds), ["chunk", "greeting", "report", "wanted"]);
 }
 
 #[test]

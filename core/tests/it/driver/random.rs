@@ -96,8 +96,9 @@ fn run(seed: u64) -> usize {
     }
     for node in cluster.nodes.values() {
         assert!(node.stopped.is_none(), "{:?}", node.stopped);
-        let is_about_a_stall = |text: &String| text.contains("no progress") || text.starts_with("no job of");
-        assert!(node.warnings.iter().all(is_about_a_stall), "{:?}", node.warnings);
+        let is_about_a_fault =
+            |text: &String| text.starts_with("handing leadership") || text.starts_with("no job of");
+        assert!(node.warnings.iter().all(is_about_a_fault), "{:?}", node.warnings);
     }
     cluster
         .nodes

@@ -11,6 +11,7 @@ pub(crate) trait AnyRegistry {
     fn check_joiner(&self, version: u32) -> Result<(), String>;
     fn has_accepted_writes(&self, cluster: u64) -> bool;
     fn can_replace_learner(&self) -> bool;
+    fn has_standbys(&self) -> bool;
     fn may_vote(&self, id: u64) -> bool;
     fn member_list(&self) -> &MemberList;
 }
@@ -30,6 +31,10 @@ impl<M: members::Registry> AnyRegistry for M {
 
     fn can_replace_learner(&self) -> bool {
         members::Registry::can_replace_learner(self)
+    }
+
+    fn has_standbys(&self) -> bool {
+        members::Registry::has_standbys(self)
     }
 
     fn may_vote(&self, id: u64) -> bool {

@@ -7,10 +7,12 @@
 //! | `publish` | Publishes this node's record | Every node |
 //! | `reconcile` | Initializes the list and carries out membership requests | The leader |
 //! | `policy` | Decides how to handle a request | |
+//! | `seats`, `attendance` | Decides which members vote, from how long each has been silent | The leader |
 //! | `peers` | Syncs the transport with the list, and detects this node's removal | Every node |
 //! | `client` | Reads the list, submits updates and waits for their outcome | The caller |
 //! | `erased` | Hides the state machine's type from all of these | |
 
+mod attendance;
 mod client;
 mod erased;
 mod peers;
@@ -18,6 +20,7 @@ mod policy;
 mod publish;
 mod reconcile;
 mod register;
+mod seats;
 pub(crate) mod view;
 
 use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
@@ -34,6 +37,7 @@ pub(crate) use erased::RegistryType;
 pub use peers::{Link, PeerControl, addresses};
 pub(crate) use reconcile::without_address;
 pub use register::NewStore;
+pub(crate) use seats::Seats;
 
 /// Delay before retrying after a failure.
 const RETRY: Duration = Duration::from_millis(500);
@@ -68,6 +72,8 @@ pub struct Options {
     pub(crate) may_dial: Option<MayDial>,
     /// The cluster has assigned this node's id, so it is never [`Expelled::Unknown`].
     pub(crate) is_admitted: bool,
+    /// Lets the leader demote and promote members by itself.
+    pub(crate) seats: Option<Seats>,
 }
 
 impl Options {
@@ -85,6 +91,7 @@ impl Options {
             new_store: None,
             may_dial: None,
             is_admitted: false,
+            seats: None,
         }
     }
 }
@@ -155,6 +162,7 @@ impl Controllers {
             new_store,
             may_dial,
             is_admitted,
+            seats,
         } = options;
         let own = configured.iter().position(|member| member.id == client.node.id().0);
         let own = own.map(|at| Record { version: client.registry.version, ..configured.remove(at) });
@@ -201,7 +209,7 @@ impl Controllers {
             let known = configured.clone();
             let policy = policy::Policy { max_learners, alone: matches!(peers, Peers::None) };
             let reconcile =
-                move || reconcile::run(client.clone(), policy, known.clone(), for_reconcile.clone());
+                move || reconcile::run(client.clone(), policy, seats, known.clone(), for_reconcile.clone());
             let mut supervisor = supervisor("changes the members");
             async move { while supervisor.run(reconcile()).await.is_none() {} }
         });

@@ -9,7 +9,7 @@ use crate::members::{Kind, MembershipError, Record, Request, host_ports};
 /// The leader's rules for membership changes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Policy {
-    /// Maximum number of learners, excluding new voters that are still catching up.
+    /// Maximum number of learners, excluding standbys and new voters that are still catching up.
     pub(super) max_learners: usize,
     /// The node has no peer transport.
     pub(super) alone: bool,
@@ -20,6 +20,8 @@ pub(super) struct Policy {
 pub(super) struct Learners<'a> {
     /// These are new voters that wait for their promotion.
     pub(super) joining: &'a [u64],
+    /// These do not count as the operator's learners either.
+    pub(super) standbys: &'a [u64],
     /// These have yet to show that their state is right.
     pub(super) unproven: &'a [u64],
 }
@@ -77,7 +79,8 @@ impl Policy {
                 Decision::Refuse(MembershipError::Refused("the member at this address still answers or votes".into()))
             }
             Kind::AddLearner => {
-                let joining = raft.joining().len() + learners.joining.len();
+                let standbys = learners.standbys.iter().filter(|id| !raft.is_voter(NodeId(**id))).count();
+                let joining = raft.joining().len() + learners.joining.len() + standbys;
                 if raft.learners().len().saturating_sub(joining) < self.max_learners || replaced.is_some() {
                     Decision::Change(ChangeOp::AddLearner(id))
                 } else {
@@ -96,7 +99,7 @@ impl Policy {
                 Ok(()) => Decision::Change(ChangeOp::Remove(id)),
                 Err(why) => Decision::Refuse(why),
             },
-            Kind::Unknown => Decision::Refuse(MembershipError::Invalid("unknown kind of membership request".into())),
+            Kind::Unknown | Kind::StandBy | Kind::Absent => Decision::Refuse(MembershipError::Invalid("unknown kind of membership request".into())),
         }
     }
 }
@@ -139,7 +142,7 @@ fn check_removal(leader: &NodeStatus, id: NodeId) -> Result<(), MembershipError>
     }
 }
 
-fn is_in_sync(leader: &NodeStatus, id: NodeId) -> bool {
+pub(super) fn is_in_sync(leader: &NodeStatus, id: NodeId) -> bool {
     // A learner that is behind the start of the log needs a snapshot, however small its lag.
     let enough = leader.raft.last.index.0.saturating_sub(MAX_PROMOTION_LAG).max(leader.raft.base.index.0);
     let has_enough = leader.raft.peers.iter().any(|peer| peer.id == id && peer.match_index.0 >= enough);
@@ -294,7 +297,7 @@ mod tests {
         );
 
         let status = leader(of(3, &[ChangeOp::AddLearner(four)]), &[(4, 50_000)]);
-        let unproven = Learners { joining: &[4], unproven: &[4] };
+        let unproven = Learners { joining: &[4], standbys: &[], unproven: &[4] };
         assert_eq!(unproven.promotion(&status), None);
         assert_eq!(Learners { unproven: &[], ..unproven }.promotion(&status), Some(ChangeOp::Promote(four)));
 

@@ -1,7 +1,7 @@
-//! Runs on the leader (decision 19): initializes the member list from Raft's membership and carries out the
-//! pending request.
+//! Runs on the leader (decision 19): initializes the member list from Raft's membership, carries out the
+//! pending request, and keeps the [seats](super::seats) filled.
 //!
-//! The reconciler keeps no state. A request stays in the replicated state until Raft's membership satisfies
+//! The reconciler keeps no state that another leader would need. A request stays in the replicated state until Raft's membership satisfies
 //! it, so a new leader continues where the previous one stopped. Updates carry the leader's term, so those of a
 //! deposed leader are rejected.
 
@@ -14,39 +14,94 @@ use tracing::{info, warn};
 
 use super::{
     Client, RETRY,
-    erased::unproven,
+    attendance::Attendance,
+    erased::{AnyRegistry, unproven},
     policy::{Decision, Learners, Policy, after_refusal, replaced_by},
-    view::{Views, newest},
+    seats::{Seats, Step},
+    view::{View, Views, newest},
 };
-use crate::members::{Change, MemberList, Outcome, RaftMembers, Record};
+use crate::members::{Change, MemberList, Outcome, RaftMembers, Record, Request};
 
 /// Delay after a successful step, to let it take effect.
 const STEP_DELAY: Duration = Duration::from_millis(20);
 
-/// Reconciles whenever this node is the leader. `known` lists the other members in its configuration.
-pub(super) async fn run(client: Client, policy: Policy, known: Vec<Record>, mut views: Views) {
+/// Reconciles whenever this node is the leader. `known` lists the other members in its configuration. Without `seats`, only
+/// the operator demotes and removes members.
+pub(super) async fn run(
+    client: Client,
+    policy: Policy,
+    seats: Option<Seats>,
+    known: Vec<Record>,
+    mut views: Views,
+) {
     let mut leadership = client.node.leadership();
+    let mut attendance = Attendance::default();
     while let Some(view) = newest(&mut views).await {
         let (now, list) = (*leadership.borrow_and_update(), &view.list);
+        let learners =
+            Learners { joining: &list.joining, standbys: &list.standbys, unproven: &view.unproven };
+        let is_joining = learners.proven().next().is_some();
         let has_work = list.cluster != client.cluster
             || list.pending.is_some()
-            || Learners { joining: &list.joining, unproven: &view.unproven }.proven().next().is_some()
+            || (is_joining && seats.is_none())
             || without_address(list, &known).is_some();
-        if now.role == RoleKind::Leader && has_work {
-            let done = step(&client, now.term.0, policy, &known).await.is_some();
+
+        let is_leader = now.role == RoleKind::Leader;
+        if is_leader && has_work {
+            let done = step(&client, now.term.0, policy, seats.is_none(), &known).await.is_some();
             sleep(if done { STEP_DELAY } else { RETRY }).await;
             continue;
         }
+
+        let mut pause = None;
+        if let Some(seats) = seats.filter(|_| is_leader && list.members.len() > 1) {
+            let has_changed = fill_seats(&client, seats, &view, &mut attendance).await.is_some();
+            pause = Some(if has_changed || is_joining { STEP_DELAY * 5 } else { seats.election_timeout });
+        }
+
         tokio::select! {
             biased;
             changed = leadership.changed() => if changed.is_err() { return },
             changed = views.changed() => if changed.is_err() { return },
+            () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
         }
     }
 }
 
+/// Takes the step that `seats` asks for. Returns `None` if there is none, or it has failed.
+async fn fill_seats(client: &Client, seats: Seats, view: &View, attendance: &mut Attendance) -> Option<()> {
+    let node = &client.node;
+    let status = node.status().await.ok()?;
+    attendance.sample(&status, seats.election_timeout);
+
+    // The view is free, but may be old.
+    seats.decide(&attendance.members(&status, &view.list, &view.unproven))?;
+    let read = |registry: &dyn AnyRegistry| {
+        registry.has_standbys().then(|| (registry.member_list().clone(), unproven(registry)))
+    };
+    let (list, unproven) = client.read(read).await.ok()??;
+
+    // Otherwise the list may not reflect Raft's membership.
+    let was_settled =
+        status.raft.membership_index <= status.raft.commit && !status.raft.membership.is_joint();
+    let is_unchanged = node.status().await.ok()?.raft.membership == status.raft.membership;
+    if list.pending.is_some() || !was_settled || !is_unchanged {
+        return None;
+    }
+
+    let step = seats.decide(&attendance.members(&status, &list, &unproven))?;
+    info!(node = %node.id(), "{}", step.describe());
+    match step {
+        Step::Request(kind, id) => {
+            let request = Request { kind: kind.into(), id: id.0, ..Request::default() };
+            client.attempt(status.raft.term.0, Change::Request(request)).await.then_some(())
+        }
+        Step::Change(ops) => node.change_membership(MembershipChange::new(ops)).await.ok().map(drop),
+    }
+}
+
 /// Performs one step. Returns `None` if it must be retried later.
-async fn step(client: &Client, term: u64, policy: Policy, known: &[Record]) -> Option<()> {
+async fn step(client: &Client, term: u64, policy: Policy, promotes: bool, known: &[Record]) -> Option<()> {
     let node = &client.node;
     // A linearizable read sees everything earlier leaders committed, so no finished step is repeated.
     let (list, unproven) =
@@ -64,10 +119,10 @@ async fn step(client: &Client, term: u64, policy: Policy, known: &[Record]) -> O
         return client.attempt(term, Change::PublishOnBehalf(record.clone())).await.then_some(());
     }
 
-    let learners = Learners { joining: &list.joining, unproven: &unproven };
+    let learners = Learners { joining: &list.joining, standbys: &list.standbys, unproven: &unproven };
     let Some(request) = &list.pending else {
         // The view that started this step may be older than the last promotion.
-        let Some(op) = learners.promotion(&status) else {
+        let Some(op) = learners.promotion(&status).filter(|_| promotes) else {
             return learners.proven().next().is_none().then_some(());
         };
         info!(node = %node.id(), ?op, "changing the membership");

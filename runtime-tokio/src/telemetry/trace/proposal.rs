@@ -103,7 +103,6 @@ struct Stage {
 }
 
 impl Stages {
-    #[cfg(test)]
     pub(crate) const fn none() -> Self {
         Self(None)
     }

@@ -27,14 +27,20 @@ struct State {
     process: Option<Arc<Process>>,
     /// The longest that one piece of work takes, in µs.
     disk_delay: u64,
+    sync_time: u64,
     apply_delay: u64,
     rng: Rng,
 }
 
 impl Server {
     pub(crate) fn new(run: &Arc<Run>, slot: usize, drift: i32) -> Arc<Self> {
-        let state =
-            State { process: None, disk_delay: DISK_DELAY, apply_delay: 0, rng: run.rng(Purpose::Driver) };
+        let state = State {
+            process: None,
+            disk_delay: DISK_DELAY,
+            sync_time: 0,
+            apply_delay: 0,
+            rng: run.rng(Purpose::Driver),
+        };
         Arc::new(Self { slot, drive: Drive::new(run), run: run.clone(), drift, state: Mutex::new(state) })
     }
 
@@ -62,9 +68,10 @@ impl Server {
     pub(crate) fn host(self: &Arc<Self>, id: NodeId) -> HostBuilder {
         let (server, run_id) = (self.clone(), lock(&self.state).rng.next());
         let duration = move |kind| {
-            let State { disk_delay, apply_delay, rng, .. } = &mut *lock(&server.state);
+            let State { disk_delay, sync_time, apply_delay, rng, .. } = &mut *lock(&server.state);
             Duration::from_micros(match kind {
-                WorkKind::Store | WorkKind::Read => rng.below(*disk_delay),
+                WorkKind::Store => *sync_time + rng.below(*disk_delay),
+                WorkKind::Read => rng.below(*disk_delay),
                 WorkKind::Apply => rng.below(*apply_delay),
             })
         };
@@ -80,8 +87,13 @@ impl Server {
         lock(&self.state).disk_delay = delay.unwrap_or(DISK_DELAY);
     }
 
+    /// Adds `time` µs to each piece of work of the store's writer.
+    pub(crate) fn set_sync_time(&self, time: u64) {
+        lock(&self.state).sync_time = time;
+    }
+
     /// Like [`Server::slow_disk`], for the state machines.
-    pub(super) fn slow_apply(&self, delay: Option<u64>) {
+    pub(crate) fn slow_apply(&self, delay: Option<u64>) {
         lock(&self.state).apply_delay = delay.unwrap_or(0);
     }
 }

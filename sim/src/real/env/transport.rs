@@ -3,7 +3,7 @@
 //! Every two started transports keep a connection, which begins with the runtime's handshake. Messages travel on
 //! it in their wire encoding, and may be lost, duplicated, reordered or truncated. Forwarded requests and streams
 //! are reliable until the connection breaks. When it does, the peer's process may be reported as ended, even if it
-//! has not.
+//! has not. While it is open, the peer may be reported as silent, whether it is or not.
 
 use std::{
     collections::BTreeMap,
@@ -26,6 +26,9 @@ use crate::{
     Count,
     rng::{Purpose, Rng},
 };
+
+/// The longest time between two reports that an open connection is silent, in µs.
+const MAX_SUSPICION_INTERVAL: u64 = 40_000_000;
 
 /// How long a silent connection lasts, and how long a handshake may take.
 const IDLE: Duration = Duration::from_millis(1500);
@@ -139,7 +142,14 @@ impl Transports {
             if admitted && one.is_up() && other.is_up() {
                 let side = Side { local: a.clone(), remote: b.clone(), closed: Arc::default() };
                 self.open(&side);
-                side.closed.unless(self.lifetime(one, other)).await;
+                let open = async {
+                    tokio::select! {
+                        biased;
+                        () = self.lifetime(one, other) => {}
+                        () = self.suspect(&side) => {}
+                    }
+                };
+                side.closed.unless(open).await;
                 self.close(&side);
             }
             let pause = lock(&self.state).rng.magnitude(10_000, 300_000);
@@ -181,6 +191,29 @@ impl Transports {
         // The peer may notice only by the silence.
         let silent = lock(&self.state).rng.chance(0.5);
         sleep(if silent { IDLE.as_micros() as u64 } else { 5_000 }).await;
+    }
+
+    /// Reports an end of the connection as silent now and then, and takes that back. Never returns.
+    async fn suspect(&self, side: &Side) {
+        loop {
+            let pause = lock(&self.state).rng.below(MAX_SUSPICION_INTERVAL);
+            sleep(pause).await;
+            let side = side.both()[lock(&self.state).rng.index(2)].clone();
+            let (local, remote) = (&side.local.endpoint, &side.remote.endpoint);
+            if !local.is_up() || self.run.calm.is_set() {
+                continue;
+            }
+
+            self.run.note(|| format!("n{} reports that n{} is silent", local.id, remote.id));
+            self.run.add_named("reports of a silent peer", 1);
+            side.local.inbound.silent(remote.id);
+
+            let silence = lock(&self.state).rng.magnitude(1_000, 500_000);
+            sleep(silence).await;
+            if local.is_up() && remote.is_up() {
+                side.local.inbound.reachable(remote.id);
+            }
+        }
     }
 
     fn open(&self, side: &Side) {

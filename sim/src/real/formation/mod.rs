@@ -12,7 +12,7 @@
 //! | `releases`, `bank` | the application; its clients and their checks |
 //! | `rollout` | upgrades hosts and rolls them back, and checks the switch |
 //! | `operator` | loses data, moves hosts, and repairs only what the nodes cannot |
-//! | `learner`, `divergence`, `restore`, `rollback` | the workloads of these names |
+//! | `learner`, `divergence`, `restore`, `rollback`, `lasting` | the workloads of these names |
 //! | `till`, `brittle` | the applications of `rollback`, and their faulty releases |
 //! | `lab` | runs copies of the hosts' directories at other addresses |
 //! | `splits` | omits peers and restores backups, and checks that one cluster remains |
@@ -27,6 +27,7 @@ mod divergence;
 mod history;
 mod hosts;
 mod lab;
+mod lasting;
 mod learner;
 mod logs;
 mod node;
@@ -85,6 +86,9 @@ pub(super) fn run(options: &Options, trace: Trace) -> (Result<Report, Violation>
         Some("restore") => Plan::for_restore(options),
         Some("rollback") => {
             return simulate(options.seed, trace, |run| rollback::play(run, Plan::for_rollback(options)));
+        }
+        Some("lasting") => {
+            return simulate(options.seed, trace, |run| lasting::play(run, Plan::for_lasting(options)));
         }
         _ => Plan::draw(options),
     };

@@ -101,7 +101,7 @@ async fn cause(world: Arc<World>, trouble: Trouble, slot: usize) {
     }
 }
 
-fn relocate(world: &World, slot: usize, rng: &mut Rng) {
+pub(super) fn relocate(world: &World, slot: usize, rng: &mut Rng) {
     // The letter decides which host comes first in the peer list.
     let address = format!("{}{slot}-{}:7000", rng.pick(&['a', 'z']), world.run.now() / 1000);
     lock(&world.hosts[slot].state).address = address;

@@ -275,6 +275,13 @@ impl Plan {
         Self { bad_release: Some(bad), lists_grow: false, wrong_clock: None, ..plan }
     }
 
+    /// Draws the settings for a cluster whose only fault is one that lasts.
+    pub(super) fn for_lasting(options: &Options) -> Self {
+        let founders = options.nodes.unwrap_or(Rng::new(options.seed, Purpose::Rare).pick(&[3, 3, 5])).max(3);
+        let plan = Self::for_service(&Options { nodes: Some(founders), ..options.clone() }, false);
+        Self { faults: Vec::new(), troubles: Vec::new(), wrong_clock: None, ..plan }
+    }
+
     /// Draws the settings for a restore, during which hosts crash but lose no data.
     pub(super) fn for_restore(options: &Options) -> Self {
         let mut plan = Self::draw(options);

@@ -135,14 +135,19 @@ pub(super) const fn input_file() -> Form<PathBuf> {
     Form { kind: Kind::Path("FILE"), parser: Parser::Path(values::path_in) }
 }
 
-/// Defines `Settings` and `Setting::ALL`. A declaration is `field: Type = "default", form, option = value;`, where the
-/// options are fields of [`Setting`]. Without a default, an absent setting has its type's.
+/// Defines `Settings`, `Extras` and `Setting::ALL`. A declaration is `field: Type = "default", form, option = value;`, where
+/// the options are fields of [`Setting`]. Without a default, an absent setting has its type's.
+///
+/// `Settings` is exhaustive, so a new setting belongs in the `extras` block of its heading.
 macro_rules! settings {
     ($($heading:literal {$(
         $(#[doc = $help:literal])+
         $field:ident: $type:ty $(= $default:literal)?, $form:expr $(, $option:ident = $value:expr)*;
-    )+})+) => {
-        /// A node's complete settings.
+    )+} $(extras {$(
+        $(#[doc = $extra_help:literal])+
+        $extra:ident: $extra_type:ty, $extra_form:expr $(, $extra_option:ident = $extra_value:expr)*;
+    )+})?)+) => {
+        /// A node's settings, except for its [`Extras`].
         #[derive(Debug, Clone)]
         #[allow(rustdoc::broken_intra_doc_links, reason = "the comments are the help")]
         pub struct Settings {
@@ -151,17 +156,37 @@ macro_rules! settings {
             $($($(#[doc = $help])+ pub $field: $type,)+)+
         }
 
+        /// Further settings of a node, for [`run_with`](super::run_with).
+        #[derive(Debug, Clone, Default)]
+        #[non_exhaustive]
+        #[allow(rustdoc::broken_intra_doc_links, reason = "the comments are the help")]
+        pub struct Extras {
+            /// If this names any of the client listeners, those serve only HTTP and the others only gRPC.
+            pub http_urls: Vec<ListenUrl>,
+            $($($($(#[doc = $extra_help])+ pub $extra: $extra_type,)+)?)+
+        }
+
         impl Setting {
             /// All settings, in the order of the help.
-            pub const ALL: &[Self] = &[$($(Self {
-                field: stringify!($field),
-                heading: $heading,
-                help: concat!($($help),+).trim_ascii(),
-                kind: $form.kind,
-                $(default: Some($default),)?
-                $($option: $value,)*
-                ..Self::PLAIN
-            },)+)+];
+            pub const ALL: &[Self] = &[$(
+                $(Self {
+                    field: stringify!($field),
+                    heading: $heading,
+                    help: concat!($($help),+).trim_ascii(),
+                    kind: $form.kind,
+                    $(default: Some($default),)?
+                    $($option: $value,)*
+                    ..Self::PLAIN
+                },)+
+                $($(Self {
+                    field: stringify!($extra),
+                    heading: $heading,
+                    help: concat!($($extra_help),+).trim_ascii(),
+                    kind: $extra_form.kind,
+                    $($extra_option: $extra_value,)*
+                    ..Self::PLAIN
+                },)+)?
+            )+];
         }
 
         impl Settings {
@@ -170,6 +195,19 @@ macro_rules! settings {
                 Ok(Self {
                     launch: Launch::default(),
                     $($($field: settings!(@value sources.parse(stringify!($field), &$form)? $(, $default)?),)+)+
+                })
+            }
+        }
+
+        impl Sources {
+            /// Parses the values that are not part of [`Sources::settings`].
+            ///
+            /// # Errors
+            /// If a value is invalid.
+            pub fn extras(&self) -> super::Result<Extras> {
+                Ok(Extras {
+                    http_urls: Vec::new(),
+                    $($($($extra: settings!(@value self.parse(stringify!($extra), &$extra_form)?),)+)?)+
                 })
             }
         }

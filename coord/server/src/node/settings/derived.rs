@@ -280,6 +280,7 @@ impl Settings {
         let builder = builder
             .config(|config| self.apply_timing(config))
             .leader_preference(self.priority)
+            .resend(crate::RESEND)
             .snapshots(self.snapshot_policy())
             .snapshot_limits(self.snapshot_limits())
             .max_snapshot_speedup(self.max_snapshot_speedup())

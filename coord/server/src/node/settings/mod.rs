@@ -92,8 +92,13 @@ settings! {
         heartbeat_interval: Option<Duration>, one("MS", values::milliseconds);
         /// Take over from a leader with a lower priority, once this node has stayed healthy; from 0 to 255
         priority: u8 = "0", one("NUMBER", values::number::<u8>);
-        /// Maximum number of learners, excluding new voters that are still catching up
+        /// Maximum number of learners, excluding standbys and new voters that are still catching up
         max_learners: usize = "1", one("COUNT", values::number::<usize>);
+    } extras {
+        /// Nodes that join beyond this number of voters, at least 3, stand by to replace a dead one [default: all]
+        voters: Option<usize>, one("COUNT", values::voters), needs = &["advertise"];
+        /// Remove a standby for good once it has been silent this long, in seconds or with a unit [default: never]
+        forget_after: Option<Duration>, one("TIME", values::silence), needs = &["advertise"];
     }
     "Manual identity" {
         /// Node id, from 1 and never used before in this cluster

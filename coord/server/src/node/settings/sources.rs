@@ -77,6 +77,7 @@ impl Sources {
         let sources = Self { values, file: Some(path.to_owned()), members };
         // A value must be valid even while another source overrides it.
         Settings::parse(&sources)?;
+        sources.extras()?;
         Ok(sources)
     }
 
@@ -88,6 +89,7 @@ impl Sources {
             let mut sources = Self::default();
             sources.add_flag(setting.field, text);
             drop(Settings::parse(&sources));
+            drop(sources.extras());
         }
     }
 

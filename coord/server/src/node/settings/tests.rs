@@ -53,6 +53,7 @@ fn read(file: &str, line: &str) -> Result<Settings> {
         sources.add_flag(Setting::of(&pair[0][2..].replace('-', "_")).field, pair[1]);
     }
     let settings = sources.settings()?;
+    sources.extras()?;
     settings.validate()?;
     Ok(settings)
 }
@@ -83,10 +84,26 @@ fn the_defaults_are_the_librarys() {
 }
 
 #[test]
+fn refuses_settings_of_standbys_that_cannot_work() {
+    let node = "--data d --advertise a:1 --secret-file /s";
+    read("", &format!("{node} --voters all --forget-after never")).unwrap();
+    for (line, expected) in [
+        (format!("{node} --voters 2"), "use 3 or more"),
+        (format!("{node} --forget-after 0"), "use `never`"),
+        (format!("{MANUAL} --voters 3"), "--voters needs --advertise"),
+    ] {
+        let error = read("", &line).unwrap_err().to_string();
+        assert!(error.contains(expected), "{line}: {error}");
+    }
+}
+
+#[test]
 fn every_setting_is_a_flag_a_variable_and_a_key() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.toml");
-    let effect = |sources: &Sources| Settings::parse(sources).ok().map(|settings| format!("{settings:?}"));
+    let effect = |sources: &Sources| {
+        Some(format!("{:?} {:?}", Settings::parse(sources).ok()?, sources.extras().ok()?))
+    };
     for setting in Setting::ALL {
         let as_flag = |value| {
             let mut sources = Sources::default();

@@ -76,6 +76,24 @@ pub(super) fn threads(text: &str) -> Result<u16, String> {
     }
 }
 
+pub(super) fn voters(text: &str) -> Result<usize, String> {
+    if input::trim(unquote(text)).eq_ignore_ascii_case("all") {
+        return Ok(usize::MAX);
+    }
+    match number(text)? {
+        voters @ 0..3 => Err(format!("{voters} voters cannot survive a failure: use 3 or more")),
+        voters => Ok(voters),
+    }
+}
+
+pub(super) fn silence(text: &str) -> Result<std::time::Duration, String> {
+    if input::trim(unquote(text)).eq_ignore_ascii_case("never") {
+        return Ok(std::time::Duration::MAX);
+    }
+    let silence = Some(seconds(text)?).filter(|silence| !silence.is_zero());
+    silence.ok_or_else(|| "it must be above 0: to keep silent standbys, use `never`".to_owned())
+}
+
 /// Parses the format of log lines. `console` is etcd's name for text.
 pub fn log_format(text: &str) -> Result<LogFormat, String> {
     match input::trim(text).to_ascii_lowercase().as_str() {

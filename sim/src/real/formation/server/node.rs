@@ -98,8 +98,9 @@ pub(super) async fn start(
     process: Arc<Process>,
 ) -> Result<AnyNode, Error> {
     let member = restarting(|| async {
-        let starting =
-            builder.clone().start_member(Machine::new, |it| it.compare_state_every(settings.compare_every));
+        let starting = builder.clone().start_member(Machine::new, |it| {
+            it.compare_state_every(settings.compare_every).resend(quorate_coord_server::RESEND)
+        });
         let member = starting.await?;
         let Err(stopped) = member.until_joined().await else { return Ok(member) };
         member.shutdown().await;
