@@ -8,12 +8,12 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use clap::{Parser, Subcommand};
+use clap::{Parser, Subcommand, ValueEnum as _};
 use quorate_hosts::{
     faults::Kind,
     sandbox::{self, Refused},
     scenario::{
-        Common, Report, failover, nemesis, overload, rolling,
+        Common, Report, failover, nemesis, overload, partial, rolling,
         slow::{self, Trouble},
         snapshot,
     },
@@ -84,6 +84,18 @@ enum Scenario {
         #[arg(long, default_value = "20")]
         kills: usize,
     },
+    /// Measure how writes fare while a disk, a link or a machine is half broken, optionally beside etcd
+    Partial {
+        /// The fault; may be repeated [default: all]
+        #[arg(long, value_enum)]
+        what: Vec<partial::Fault>,
+        /// Duration of each fault, in seconds
+        #[arg(long, default_value = "40", value_parser = clap::value_parser!(u64).range(20..))]
+        seconds: u64,
+        /// Also run this etcd binary, and with --strict, fail if it does better
+        #[arg(long, value_name = "FILE")]
+        etcd: Option<PathBuf>,
+    },
     /// Restart each node in turn, under load
     Rolling {
         /// Number of restarts per node
@@ -110,7 +122,7 @@ enum Scenario {
     },
     /// Measure the effect of a slow node on other nodes' clients, against control runs
     Slow {
-        /// What to slow down; may be repeated [default: all but every-disk]
+        /// What to slow down; may be repeated [default: all]
         #[arg(long, value_enum)]
         what: Vec<Trouble>,
         /// Number of pairs of runs per case
@@ -211,6 +223,11 @@ async fn run(args: Args) -> Result<bool> {
         Scenario::Failover { seconds, kills } => {
             let options = failover::Options { common, duration: Duration::from_secs(seconds), kills };
             show(&failover::run(&options).await?, args.json)
+        }
+        Scenario::Partial { what, seconds, etcd } => {
+            let faults = if what.is_empty() { partial::Fault::value_variants().to_vec() } else { what };
+            let options = partial::Options { common, faults, duration: Duration::from_secs(seconds), etcd };
+            show(&partial::run(&options).await?, args.json)
         }
         Scenario::Rolling { rounds, clients } => {
             show(&rolling::run(&rolling::Options { common, rounds, clients }).await?, args.json)

@@ -1,4 +1,4 @@
-//! Starts, pauses, kills and restarts the `quorate serve` processes, one per host.
+//! Starts, pauses, kills and restarts the server processes, one per host.
 
 use std::{
     collections::BTreeSet,
@@ -31,6 +31,15 @@ pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The library that makes a process's syncs slow.
 const SLOW_SYNC: &[u8] = include_bytes!(env!("SLOW_SYNC_LIBRARY"));
 
+/// The program that a cluster runs.
+#[derive(Clone, Debug)]
+pub enum Server {
+    /// The path of `quorate`.
+    Quorate(PathBuf),
+    /// The path of `etcd`, for comparison.
+    Etcd(PathBuf),
+}
+
 /// Processes on a network.
 #[derive(Debug)]
 pub struct Cluster {
@@ -38,6 +47,7 @@ pub struct Cluster {
     pub net: Net,
     /// The processes, by their place: node 1 is at 0.
     pub nodes: Vec<Node>,
+    server: Server,
     keep: bool,
     dir: Option<TempDir>,
 }
@@ -47,7 +57,7 @@ pub struct Cluster {
 pub struct Node {
     place: usize,
     dir: PathBuf,
-    program: PathBuf,
+    server: Server,
     child: Option<Child>,
     stopped: bool,
     maintenance: MaintenanceClient<Channel>,
@@ -60,42 +70,74 @@ impl Cluster {
     /// # Errors
     /// If a host or a process can't be made, or no leader is there in time.
     pub async fn start(common: &Common, tables: &str) -> Result<Self> {
-        let Common { program, seed, nodes, keep, .. } = common.clone();
-        ensure!((1..=9).contains(&nodes), "from 1 to 9 nodes");
+        ensure!((1..=9).contains(&common.nodes), "from 1 to 9 nodes");
+        let net = Net::new(common.nodes, common.seed)?;
+
+        // Some have one thread for all, the others one for each core.
+        let settings = |place| format!("{}{tables}", if place % 2 == 0 { "threads = 1\n" } else { "" });
+        Self::start_on(net, Server::Quorate(common.program.clone()), common, &settings).await
+    }
+
+    /// Starts `server` on the first hosts of `net`, and waits for a leader. `settings` adds to each node's file.
+    pub(crate) async fn start_on(
+        net: Net,
+        server: Server,
+        common: &Common,
+        settings: &dyn Fn(usize) -> String,
+    ) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("quorate-hosts-").tempdir()?;
-        let net = Net::new(nodes, seed)?;
         fs::write(dir.path().join("slow_sync.so"), SLOW_SYNC)?;
+        let mut cluster = Self { net, nodes: Vec::new(), server, keep: common.keep, dir: Some(dir) };
+
         // A founder's id is its position in this list.
-        let peers: Vec<String> =
-            (0..nodes).map(|place| format!("{}:{PEER_PORT}", Net::address(place))).collect();
-        let mut made = Vec::new();
-        for place in 0..nodes {
-            let (id, address) = (place as u64 + 1, Net::address(place));
-            let node_dir = dir.path().join(format!("node-{id}"));
-            fs::create_dir(&node_dir)?;
-            // Some have one thread for all, the others one for each core.
-            let threads = if id % 2 == 1 { "threads = 1\n" } else { "" };
-            let text = format!(
-                "data = \"store\"\nlisten-client = \"{address}:{CLIENT_PORT}\"\n\
-                 advertise = \"{address}:{PEER_PORT}\"\npeers = {peers:?}\n{threads}{tables}"
-            );
-            fs::write(node_dir.join("node.toml"), text)?;
-            fs::write(node_dir.join("slow"), "0")?;
-            made.push(Node {
-                place,
-                dir: node_dir,
-                program: program.clone(),
-                child: None,
-                stopped: false,
-                maintenance: MaintenanceClient::new(channel(place)?),
-            });
-        }
-        let mut cluster = Self { net, nodes: made, keep, dir: Some(dir) };
-        for node in &mut cluster.nodes {
-            node.start()?;
+        let founders: Vec<usize> = (0..common.nodes).collect();
+        for place in &founders {
+            cluster.add(&founders, true, &settings(*place))?;
         }
         cluster.wait_for_leader(Duration::from_secs(30)).await?;
         Ok(cluster)
+    }
+
+    /// Starts a node on the next host, with the hosts `peers` as its peers.
+    pub(crate) fn add(&mut self, peers: &[usize], is_founder: bool, settings: &str) -> Result<()> {
+        let place = self.nodes.len();
+        let dir = self.dir.as_ref().context("no directory")?.path().join(format!("node-{}", place + 1));
+        fs::create_dir(&dir)?;
+
+        let (client, peer) = (client_url(place), peer_address(place));
+        let text = match self.server {
+            Server::Quorate(_) => {
+                let peers: Vec<String> = peers.iter().copied().map(peer_address).collect();
+                let client = client.trim_start_matches("http://");
+                format!(
+                    "data = \"store\"\nlisten-client = \"{client}\"\nadvertise = \"{peer}\"\npeers = {peers:?}\n"
+                )
+            }
+            Server::Etcd(_) => {
+                let members: Vec<_> =
+                    peers.iter().map(|it| format!("n{it}=http://{}", peer_address(*it))).collect();
+                [
+                    format!("name: n{place}"),
+                    format!("data-dir: {}", dir.join("store").display()),
+                    format!("listen-client-urls: {client}"),
+                    format!("advertise-client-urls: {client}"),
+                    format!("listen-peer-urls: http://{peer}"),
+                    format!("initial-advertise-peer-urls: http://{peer}"),
+                    format!("initial-cluster: {}", members.join(",")),
+                    format!("initial-cluster-state: {}\n", if is_founder { "new" } else { "existing" }),
+                ]
+                .join("\n")
+            }
+        };
+        fs::write(dir.join("config"), text + settings)?;
+        fs::write(dir.join("slow"), "0")?;
+
+        let maintenance = MaintenanceClient::new(channel(place)?);
+        let mut node =
+            Node { place, dir, server: self.server.clone(), child: None, stopped: false, maintenance };
+        node.start()?;
+        self.nodes.push(node);
+        Ok(())
     }
 
     /// Keeps the directory, with stores and logs, and says where it is.
@@ -111,11 +153,16 @@ impl Cluster {
         let deadline = Instant::now() + limit;
         loop {
             let mut known = BTreeSet::new();
+            let mut leader = None;
             for node in self.nodes.iter().filter(|node| node.runs()) {
-                known.insert(node.status().await.map_or((0, 0), |status| (status.raft_term, status.leader)));
+                let status = node.status().await.unwrap_or_default();
+                known.insert((status.raft_term, status.leader));
+                if status.header.is_some_and(|header| header.member_id == status.leader) {
+                    leader = Some(node.place);
+                }
             }
-            match known.first() {
-                Some((_, leader)) if known.len() == 1 && *leader > 0 => return Ok(*leader as usize - 1),
+            match leader {
+                Some(leader) if known.len() == 1 => return Ok(leader),
                 _ if Instant::now() >= deadline => {
                     bail!("no leader within {limit:?}: known terms and leaders: {known:?}")
                 }
@@ -213,8 +260,12 @@ impl Node {
     pub fn start(&mut self) -> Result<()> {
         ensure!(self.child.is_none(), "node {} is already running", self.place + 1);
         let log = OpenOptions::new().create(true).append(true).open(self.log())?;
-        let mut command = command_in(&Net::name(self.place), self.program.as_os_str());
-        command.args(["serve", "--config"]).arg(self.dir.join("node.toml"));
+        let (program, arguments) = match &self.server {
+            Server::Quorate(program) => (program, &["serve", "--config"][..]),
+            Server::Etcd(program) => (program, &["--config-file"][..]),
+        };
+        let mut command = command_in(&Net::name(self.place), program.as_os_str());
+        command.args(arguments).arg(self.dir.join("config"));
         command.env("QUORATE_SECRET", SECRET);
         command.env("LD_PRELOAD", self.dir.with_file_name("slow_sync.so"));
         command.env("SLOW_SYNC_FILE", self.dir.join("slow"));
@@ -350,6 +401,10 @@ impl Node {
         let pid = pid.ok_or_else(|| anyhow!("node {} doesn't run", self.place + 1))?;
         Ok(kill_process(pid, signal)?)
     }
+}
+
+pub(crate) fn peer_address(place: usize) -> String {
+    format!("{}:{PEER_PORT}", Net::address(place))
 }
 
 pub(crate) fn client_url(place: usize) -> String {

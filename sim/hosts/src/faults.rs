@@ -1,6 +1,6 @@
 //! Faults in an order drawn from a seed. Every kind occurs once before any repeats.
 
-use std::{fmt, time::Duration};
+use std::{fmt, hint, sync::Arc, thread, time::Duration};
 
 use anyhow::Result;
 use clap::ValueEnum;
@@ -67,13 +67,28 @@ impl Kind {
     }
 }
 
-const CUT: Link = Link { cut: true, rejects: false, loss: 0.0, delay: Duration::ZERO };
+pub(crate) const CUT: Link = Link { cut: true, rejects: false, loss: 0.0, delay: Duration::ZERO };
+pub(crate) const REJECTED: Link = Link { rejects: true, ..CUT };
 const LATE: Link = Link { cut: false, rejects: false, loss: 0.0, delay: Duration::from_millis(200) };
-const LOSSY: Link = Link { cut: false, rejects: false, loss: 0.05, delay: Duration::ZERO };
+pub(crate) const LOSSY: Link = Link { cut: false, rejects: false, loss: 0.05, delay: Duration::ZERO };
 const BAD: Link = Link { cut: false, rejects: false, loss: 0.05, delay: Duration::from_millis(200) };
 
 /// How long links that flap are as they are.
 const FLAP: Duration = Duration::from_millis(400);
+
+/// Keeps every core busy until the result is dropped.
+pub(crate) fn saturate_cores() -> Arc<()> {
+    let busy = Arc::new(());
+    for _ in 0..thread::available_parallelism().map_or(2, usize::from) {
+        let busy = Arc::downgrade(&busy);
+        thread::spawn(move || {
+            while busy.strong_count() > 0 {
+                hint::spin_loop();
+            }
+        });
+    }
+    busy
+}
 
 /// The next to come.
 #[derive(Debug)]

@@ -59,8 +59,8 @@ pub struct Traffic {
     pub lost: u64,
 }
 
-/// The network.
-#[derive(Debug)]
+/// The network. A process can create only one.
+#[derive(Clone, Debug)]
 pub struct Net {
     shared: Arc<Shared>,
 }

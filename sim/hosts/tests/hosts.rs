@@ -66,6 +66,16 @@ fn false_reports_of_a_dead_leader_cause_no_election() {
 }
 
 #[test]
+#[ignore = "slow; run by `.ci/full campaigns`"]
+fn no_write_fails_when_a_link_or_a_host_is_lost() {
+    let faults = ["--what=cut-link", "--what=rejects", "--what=dead-host", "--what=replaced"];
+    let Some(found) = run(&[&["partial", "--seconds=30"], &faults[..]].concat()) else { return };
+    let rows = found["rows"].as_array().unwrap();
+    assert_eq!(rows.len(), 4, "{found}");
+    assert!(rows.iter().all(|row| row["quorate"]["failed"] == 0), "{found}");
+}
+
+#[test]
 fn rolling_restart_causes_only_retriable_errors() {
     let Some(found) = run(&["rolling", "--rounds", "1"]) else { return };
     assert_eq!(found["restarts"], 3);

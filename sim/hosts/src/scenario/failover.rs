@@ -1,9 +1,7 @@
 //! Checks that false reports of a dead leader cause no election, and measures the pause after a true one.
 
 use std::{
-    fmt, fs, hint,
-    sync::Arc,
-    thread,
+    fmt, fs,
     time::{Duration, Instant},
 };
 
@@ -14,20 +12,18 @@ use tokio::time::sleep;
 use super::{Common, Report};
 use crate::{
     cluster::{Cluster, ELECTION_TIMEOUT, kv},
+    faults::{LOSSY, REJECTED, saturate_cores},
     judge::{Verdict, judge},
     load::{Load, LoadOptions},
     net::Link,
 };
-
-const LOSSY: Link = Link { cut: false, rejects: false, loss: 0.05, delay: Duration::ZERO };
-const REJECTED: Link = Link { cut: true, rejects: true, loss: 0.0, delay: Duration::ZERO };
 
 /// How long the follower is rejected, and how long it then has to reconnect.
 const REJECT_FOR: Duration = Duration::from_millis(200);
 const RECONNECT_FOR: Duration = Duration::from_millis(800);
 
 /// What a node logs when it concludes that a peer is dead.
-const REPORT: &str = "the peer's process has ended";
+const REPORT: &str = "the peer has not answered";
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -97,20 +93,6 @@ async fn report_falsely(cluster: &Cluster, options: &Options) -> Result<Outcome>
     })
 }
 
-/// Keeps every core busy until the result is dropped.
-fn saturate_cores() -> Arc<()> {
-    let busy = Arc::new(());
-    for _ in 0..thread::available_parallelism().map_or(2, usize::from) {
-        let busy = Arc::downgrade(&busy);
-        thread::spawn(move || {
-            while busy.strong_count() > 0 {
-                hint::spin_loop();
-            }
-        });
-    }
-    busy
-}
-
 /// Returns how long writes paused, and restarts the killed node.
 async fn kill_leader(cluster: &mut Cluster) -> Result<Duration> {
     cluster.wait_for_agreement(PATIENCE).await?;
@@ -140,6 +122,10 @@ impl Report for Outcome {
         let mut failures = self.verdict.violations.clone();
         if self.false_reports == 0 {
             failures.push("the follower never reported the leader dead".into());
+        }
+        let failed = self.verdict.requests - self.verdict.answered;
+        if failed > 0 {
+            failures.push(format!("false reports failed {failed} requests"));
         }
         if self.elections > 0 {
             failures.push(format!("false reports caused {} elections", self.elections));

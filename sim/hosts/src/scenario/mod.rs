@@ -5,6 +5,7 @@ pub mod failover;
 pub(crate) mod machine;
 pub mod nemesis;
 pub mod overload;
+pub mod partial;
 pub mod rolling;
 pub mod slow;
 pub mod snapshot;

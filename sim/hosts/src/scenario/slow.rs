@@ -25,17 +25,15 @@ pub enum Trouble {
     Follower,
     /// Add 100 ms to each sync of a follower's disk
     FollowerDisk,
-    /// Add 100 ms to each sync of the leader's disk
-    LeaderDisk,
     /// Slow down every disk, which must not cause an election
     EveryDisk,
     /// Add 20 ms per command to a follower's state machine, in an in-process cluster
     Machine,
 }
 
-/// None of which may cost the leader its office.
+/// None of these may cause an election.
 pub const BEARABLE: [Trouble; 4] =
-    [Trouble::Follower, Trouble::FollowerDisk, Trouble::LeaderDisk, Trouble::Machine];
+    [Trouble::Follower, Trouble::FollowerDisk, Trouble::EveryDisk, Trouble::Machine];
 
 /// A process that is stopped, and goes on.
 const STOPPED: Duration = Duration::from_millis(300);
@@ -44,7 +42,6 @@ const RUNS: Duration = Duration::from_millis(100);
 const LATE: Link = Link { cut: false, rejects: false, loss: 0.0, delay: Duration::from_millis(50) };
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 
-const LEADER_DISK: &str = "slow disk, the leader's";
 const EVERY_DISK: &str = "slow disks, everybody's";
 
 /// How long a node that was slow has, to catch up.
@@ -113,11 +110,11 @@ async fn one(
     let leader = cluster.wait_for_leader(Duration::from_secs(20)).await?;
     let count = cluster.nodes.len();
     let slow = match trouble {
-        Trouble::LeaderDisk | Trouble::EveryDisk => leader,
+        Trouble::EveryDisk => leader,
         Trouble::Follower | Trouble::FollowerDisk => (leader + 1) % count,
         Trouble::Machine => bail!("the slow state machine needs an in-process cluster"),
     };
-    // The clients of the others; but a leader's disk is everybody's.
+    // Only the other nodes' clients count, unless all nodes are slow.
     let nodes = (0..count).filter(|node| *node != slow || slow == leader).collect();
     let load =
         Load::start(&LoadOptions { nodes, first_key, ..LoadOptions::new(&options.common, options.clients) })?;
@@ -157,7 +154,7 @@ async fn disturb(cluster: &mut Cluster, trouble: Trouble, slow: usize, lasts: Du
                 sleep(RUNS).await;
             }
         }
-        Trouble::FollowerDisk | Trouble::LeaderDisk => {
+        Trouble::FollowerDisk => {
             cluster.nodes[slow].slow_disk(SLOW_SYNC)?;
             sleep(lasts).await;
         }
@@ -175,7 +172,6 @@ impl Trouble {
         match self {
             Self::Follower => "slow follower",
             Self::FollowerDisk => "slow disk, a follower's",
-            Self::LeaderDisk => LEADER_DISK,
             Self::EveryDisk => EVERY_DISK,
             Self::Machine => machine::NAME,
         }
@@ -185,9 +181,8 @@ impl Trouble {
 impl Report for Outcome {
     fn failures(&self) -> Vec<String> {
         let compared = self.compared.iter().flat_map(|compared| {
-            // A node answers when it has the entry on its own disk (only what is durable is applied), and the
-            // leader answers everybody: of its disk its clients do notice.
-            let noticed = [LEADER_DISK, EVERY_DISK].contains(&compared.what.as_str());
+            // Every write waits for a majority of the disks.
+            let noticed = compared.what == EVERY_DISK;
             compared.failures(self.strict && !noticed)
         });
         let judged = self.verdicts.iter().flat_map(|verdict| verdict.violations.clone());
