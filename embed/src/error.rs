@@ -97,7 +97,10 @@ const REPLACE_STATE: &str = "Check the disk, and start the node again: it keeps 
 #[non_exhaustive]
 pub enum Stopped {
     /// The node was removed from its cluster.
-    #[error("node {0} was removed from the cluster. To join again, start it with an empty data directory")]
+    #[error(
+        "node {0} was removed from the cluster. To join again, list the current members as its peers, and start it with an \
+         empty data directory"
+    )]
     Removed(NodeId),
     /// The node's data is older than the cluster remembers. At its next start, it replaces itself.
     #[error(

@@ -159,7 +159,8 @@ impl Builder {
     /// Sets how many members should vote, at least three. Nodes that join beyond that become *standbys*: they serve every
     /// call, and take the seat of a voter that has been silent for five election timeouts. By default, every node votes.
     ///
-    /// The leader's setting counts, so give all nodes the same. It demotes no voter that keeps up.
+    /// The leader's setting counts, so give all nodes the same. It demotes no voter that keeps up, so all founders vote. To
+    /// have fewer voters, [remove](Node::remove_member) one and let it join again with an empty directory.
     pub const fn voters(mut self, count: usize) -> Self {
         self.voters = Some(count);
         self
@@ -167,6 +168,8 @@ impl Builder {
 
     /// Removes a [standby](Builder::voters) that one leader has not heard from for this long, and for at least 30 election
     /// timeouts. That is final: the node can return only with an empty directory. By default, standbys are kept.
+    ///
+    /// Its silence as a voter counts too, but a voter is never removed. The leader's setting counts.
     pub const fn forget_after(mut self, silence: Duration) -> Self {
         self.forget_after = Some(silence);
         self
@@ -186,7 +189,7 @@ impl Builder {
     }
 
     /// Sets the election timeout. The cluster replaces a leader within two of them, and at once if its process has
-    /// ended or it answers no pings. Default 1 s.
+    /// ended or it answers no pings. From 5 ms to 1 h, default 1 s.
     pub const fn election_timeout(mut self, timeout: Duration) -> Self {
         self.config.election_timeout = timeout;
         self

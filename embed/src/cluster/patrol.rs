@@ -167,8 +167,11 @@ impl Warnings {
     /// `view` is `None` while the node has no leader.
     fn log(&mut self, presence: &Presence, view: Option<&View>, answers: &[Answer]) {
         let state = presence.state();
-        let missing = missing_from(&presence.settings.peers, state.others());
-        if view.is_some() {
+        if let Some(view) = view {
+            // A standby may be a machine that was replaced.
+            let others = state.others().filter(|member| !view.list.standbys.contains(&member.id));
+            let missing = missing_from(&presence.settings.peers, others);
+
             self.had_leader = Instant::now();
             if self.unlisted.is_due(&missing) && !missing.is_empty() {
                 let may_be_copy = presence.lock().has_moved || !state.avoided.is_empty();

@@ -31,6 +31,8 @@ pub struct MemberInfo {
     pub is_voter: bool,
     /// Whether it has no vote now, and gets one [when a seat is free](crate::Builder::voters).
     pub is_standby: bool,
+    /// Whether it is a standby that has been silent for 30 election timeouts.
+    pub is_absent: bool,
     /// The [`VERSION`](crate::App::VERSION) that the member last started with, or `None` until it has started.
     pub version: Option<u32>,
 }
@@ -50,6 +52,7 @@ impl AnyNode {
 
         let members = list.members.iter().map(|record| MemberInfo {
             is_standby: list.standbys.contains(&record.id) && !raft.is_voter(NodeId(record.id)),
+            is_absent: list.absent.contains(&record.id),
             id: NodeId(record.id),
             address: Address::all_of(record).next().map(|address| address.host_port().to_owned()),
             is_voter: raft.is_voter(NodeId(record.id)),

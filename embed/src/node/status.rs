@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::RoleKind;
+use quorate_core::{NodeId, RoleKind};
 use quorate_runtime_tokio::{Agreement, BoxFuture};
 use tokio::time::timeout;
 
@@ -28,6 +28,25 @@ impl NodeShared {
             }
             (false, _) => self.monitor.standing().is_disputed().then(dispute),
         }
+    }
+
+    /// Returns why the cluster is down, or closer to that than it should be.
+    async fn quorum_problem(&self, leader: Option<NodeId>) -> Option<Problem> {
+        let Some(leader) = leader else {
+            let advice = "If this lasts, check that most voters run and reach each other";
+            return Some(Problem::new(ProblemKind::Quorum, "this node has no leader", advice));
+        };
+        self.term_as_leader()?;
+
+        // A quiescent leader hears from nobody.
+        let status = self.raft.status().await.ok().filter(|status| !status.raft.asleep)?;
+        let others = status.raft.membership.voters().iter().filter(|voter| **voter != leader);
+        let silent: Vec<_> =
+            others.filter(|it| !status.answering.contains(it)).map(NodeId::to_string).collect();
+
+        let what = format!("the voters [{}] do not answer", silent.join(", "));
+        (!silent.is_empty())
+            .then(|| Problem::new(ProblemKind::Quorum, what, "Start them, or add a node for each"))
     }
 
     async fn read_when_decided(&self) -> bool {
@@ -89,6 +108,7 @@ impl Probe for NodeShared {
             let mut problems: Vec<_> = problems.into_iter().flatten().collect();
             problems.extend(self.monitor.problems.list());
             problems.extend(self.member_problems.list());
+            problems.extend(self.quorum_problem(leader).await);
             problems.sort_by_key(|problem| problem.kind);
 
             Status {

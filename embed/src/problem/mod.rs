@@ -62,6 +62,8 @@ pub enum ProblemKind {
     Clock,
     /// A [scheduled backup](crate::Builder::backups) has failed or is overdue.
     Backup,
+    /// The node has no leader, or it leads and a voter does not answer.
+    Quorum,
 }
 
 impl Problem {

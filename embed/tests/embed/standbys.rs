@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::{Builder, Node};
+use quorate::{Builder, Node, ProblemKind, testing::Cluster};
 
 use crate::support::{Counter, Site, address, until, until_voters, within};
 
@@ -50,6 +50,24 @@ async fn a_dead_standby_is_removed_if_that_was_asked_for() {
 
     nodes[3].shutdown().await;
     until_voters(&nodes[0], &site.addresses[..3]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_status_reports_a_silent_voter_and_a_missing_leader() {
+    let mut cluster = Cluster::start(Counter::default).await.unwrap();
+    let position = cluster.leader().await;
+    let leader = cluster.node(position).clone();
+    assert_eq!(leader.status().await.problem, None);
+
+    let silent = format!("the voters [{}] do not answer", cluster.node((position + 1) % 3).id());
+    for (step, expected) in [(1, silent.as_str()), (2, "this node has no leader")] {
+        cluster.stop((position + step) % 3).await;
+        until(async || {
+            let problems = leader.status().await.problems;
+            problems.iter().any(|problem| problem.kind == ProblemKind::Quorum && problem.what == expected)
+        })
+        .await;
+    }
 }
 
 #[tokio::test]

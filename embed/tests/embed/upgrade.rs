@@ -101,6 +101,9 @@ async fn a_dead_member_is_named_and_holds_up_the_switch_only_until_it_is_replace
     site.addresses.push(address());
     new.push(start_quickly(&site, 3).await);
     until(async || new.iter().all(|node| node.version() == 2)).await;
+
+    let members = new[2].members().await.unwrap();
+    assert!(members.iter().all(|member| member.is_absent == (member.id == old[2].id())), "{members:?}");
 }
 
 #[tokio::test]

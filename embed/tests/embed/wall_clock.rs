@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use quorate::{Error, Node, members::Registry as _, testing::Cluster};
+use quorate::{Error, Node, ProblemKind, members::Registry as _, testing::Cluster};
 use tokio::time::{Instant, sleep};
 
 use crate::diary::{Command, Diary, later, note, notes, numbers};
@@ -65,7 +65,8 @@ async fn a_running_cluster_survives_a_dead_node_and_a_wrong_clock() {
             cluster.restart([position]).await.unwrap();
             assert_time(cluster.node(position), &now).await;
         }
-        assert_eq!(cluster.node(0).status().await.problem, None);
+        let problems = cluster.node(0).status().await.problems;
+        assert!(problems.iter().all(|problem| problem.kind == ProblemKind::Quorum), "{problems:?}");
         assert!(cluster.node(1).status().await.problem.unwrap().contains("clock differs"));
     }
 }

@@ -189,10 +189,7 @@ impl Settings {
             return Err(StartError::NoTransport { members });
         }
         if !membership.contains(id) {
-            warn!(
-                node = %id, %group, ?membership,
-                "this node is not a member of its group; waiting to be added"
-            );
+            info!(node = %id, %group, "this node is not a member of its group; waiting to be added");
         }
 
         match self.resend {

@@ -80,7 +80,7 @@ impl Step {
         };
         match self {
             Self::Request(Kind::Remove, id) => {
-                format!("removing node {id} for good, because it has been silent for `forget-after`")
+                format!("removing node {id} for good, because it has been silent for as long as was set")
             }
             Self::Request(Kind::Absent, id) => {
                 format!("upgrades no longer wait for node {id}, because it is silent")
