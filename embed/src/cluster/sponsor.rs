@@ -127,8 +127,9 @@ impl Admission {
                 kind = Kind::AddLearner;
             }
             // A founder is a voter from the start, and may have voted without publishing its record.
-            if holder.version == 0 && !raft.is_voter(id) && holder.id != join.former_id && reserved.is_none()
-            {
+            // If it has lost its seat since, it is a standby.
+            let may_have_voted = raft.is_voter(id) || list.standbys.contains(&id.0);
+            if holder.version == 0 && !may_have_voted && holder.id != join.former_id && reserved.is_none() {
                 reserved = Some(id);
             } else if kind == Kind::AddLearner
                 && holders.len() == 1
