@@ -1,6 +1,6 @@
 //! Takes this node's part in deciding which steps have failed, and has a broken state rebuilt (decision 53).
 
-use std::future::pending;
+use std::{future::pending, time::Duration};
 
 use quorate_core::Index;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -139,7 +139,7 @@ impl NodeShared {
             let first = self.monitor.until(Standing::first_undecided).await;
             let deadline = Instant::now() + self.policy.tick;
 
-            let silent = self.silent_voters().await;
+            let silent = self.silent_members().await;
             late.retain(|(_, since)| since.elapsed() < self.policy.tick * LATE_TICKS);
             let waived: Vec<_> = late.iter().map(|(voter, _)| *voter).chain(silent.iter().copied()).collect();
 
@@ -165,16 +165,29 @@ impl NodeShared {
             let missing = self.monitor.standing().voters_without(first);
             late.retain(|(voter, _)| missing.contains(voter));
 
+            // A voter that has returned in the meantime may be able to apply the step.
+            let still_silent = self.silent_members().await;
+            if missing.iter().any(|voter| silent.contains(voter) && !still_silent.contains(voter)) {
+                continue;
+            }
+
             let _repeated = self.raft.propose(Control::Verdict(verdict)).await;
             let is_applied = self.monitor.until(|it| (it.first_undecided() != Some(first)).then_some(()));
             let _repeated = timeout(self.policy.tick, is_applied).await;
         }
     }
 
-    async fn silent_voters(&self) -> Vec<u64> {
+    /// Returns the members that have sent nothing for a tick longer than the member that was heard last.
+    ///
+    /// `NodeStatus::answering` would not do: it lacks a healthy member until a new leader has matched its log.
+    async fn silent_members(&self) -> Vec<u64> {
         let Ok(status) = self.raft.status().await else { return Vec::new() };
-        let voters = self.monitor.standing().voters();
-        voters.into_iter().filter(|voter| status.answering.iter().all(|node| node.0 != *voter)).collect()
+        let others = || status.raft.peers.iter().filter(|peer| peer.id != status.raft.id);
+        let Some(latest) = others().map(|peer| peer.heard).max() else { return Vec::new() };
+
+        let silent =
+            others().filter(|peer| Duration::from_micros(latest.since(peer.heard)) >= self.policy.tick);
+        silent.map(|peer| peer.id.0).collect()
     }
 
     // ---- undoing a step in memory ----
