@@ -195,8 +195,11 @@ impl View {
                 && (self.durable_state.vote.is_none() || state.vote == self.durable_state.vote);
         ensure!(kept, "D3", "node {n} recovered {state:?}, though {:?} was durable", self.durable_state);
         // The commit index may already cover entries that replace durable ones.
-        let untruncated =
-            self.writes.iter().filter_map(|write| write.truncate).map(|from| from.0.saturating_sub(1));
+        let replaced_from = self.writes.iter().filter_map(|write| match write.rebase.as_deref() {
+            Some(Rebase::Install(snapshot)) => Some(snapshot.last.index),
+            _ => write.truncate,
+        });
+        let untruncated = replaced_from.map(|from| from.0.saturating_sub(1));
         let safe = untruncated.fold(self.commit.min(self.durable.last()), u64::min);
         ensure!(
             found.agrees(&self.durable, safe),
