@@ -17,6 +17,7 @@ use std::{
 };
 
 use prost::Message as _;
+use quorate_core::{Index, NodeId, Status};
 
 use super::{FORMED, FORMED_AGAIN, INTERRUPTED, JOINED, MERGES, REPLACED, plan::Plan};
 use crate::{Count, real::env::Run};
@@ -114,8 +115,10 @@ pub(super) struct History {
     /// The lineage that each id was given to.
     owners: BTreeMap<NodeKey, u64>,
     opened: BTreeSet<NodeKey>,
-    /// The nodes that are known to have become voters.
+    /// The nodes that are known to have become voters, and not to have lost their vote since.
     voters: BTreeSet<NodeKey>,
+    /// The index of each cluster's latest committed membership that is known.
+    membership_indexes: BTreeMap<u64, Index>,
     lost: BTreeSet<NodeKey>,
     removed: BTreeSet<NodeKey>,
 }
@@ -137,6 +140,7 @@ impl History {
             owners: BTreeMap::new(),
             opened: BTreeSet::new(),
             voters: BTreeSet::new(),
+            membership_indexes: BTreeMap::new(),
             lost: BTreeSet::new(),
             removed: BTreeSet::new(),
         }
@@ -352,8 +356,23 @@ impl History {
         self.clusters.entry(cluster).or_default().is_written = true;
     }
 
-    pub(super) fn promoted(&mut self, node: NodeKey) {
-        self.voters.insert(node);
+    /// Notes the membership that a node of `cluster` has.
+    pub(super) fn observe_membership(&mut self, cluster: u64, status: &Status) {
+        let latest = self.membership_indexes.entry(cluster).or_default();
+        if status.membership_index < *latest {
+            return;
+        }
+
+        let key = |id: &NodeId| NodeKey { cluster, id: id.0 };
+        if status.membership_index <= status.commit {
+            *latest = status.membership_index;
+            self.voters.extend(status.membership.voters().iter().map(key));
+        }
+
+        // A demotion takes effect before it is committed.
+        for learner in status.membership.learners() {
+            self.voters.remove(&key(learner));
+        }
     }
 
     /// Notes that the store in `slot` was deleted, which is harmless if it has yet to be created.

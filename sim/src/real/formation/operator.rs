@@ -29,7 +29,7 @@ const GIVE_UP: u64 = 4_000_000;
 pub(super) async fn make_trouble(world: Arc<World>) {
     let (run, plan) = (&world.run, &world.plan);
     let mut rng = run.rng(Purpose::Operator);
-    run.spawn(watch_promotions(world.clone()));
+    run.spawn(watch_voters(world.clone()));
     while !plan.troubles.is_empty() && run.during_faults(rng.exponential(plan.trouble_interval)).await {
         let (trouble, slot) = (rng.pick(&plan.troubles), rng.index(world.hosts.len()));
         let slot = plan.victim.filter(|_| trouble != Trouble::LongCut).unwrap_or(slot);
@@ -163,16 +163,12 @@ pub(super) fn is_detectable(world: &World, slot: usize, backup: &Backup) -> bool
         && slots.iter().filter(|other| **other != slot).all(remembers)
 }
 
-/// Tells the history which nodes have become voters.
-async fn watch_promotions(world: Arc<World>) {
+/// Tells the history which nodes are voters.
+async fn watch_voters(world: Arc<World>) {
     loop {
         for Running { node, key, process, .. } in world.running() {
             let Some(Some(status)) = process.ended.unless(node.status()).await else { continue };
-            if status.raft.membership_index <= status.raft.commit {
-                for voter in status.raft.membership.voters() {
-                    lock(&world.history).promoted(NodeKey { id: voter.0, ..key });
-                }
-            }
+            lock(&world.history).observe_membership(key.cluster, &status.raft);
         }
         sleep(POLL).await;
     }
