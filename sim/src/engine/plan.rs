@@ -397,6 +397,14 @@ impl Plan {
         }
         // A driver does not quiesce.
         plan.setup.driven &= plan.setup.config.quiesce_after.is_zero();
+
+        // A driver hands over if its disk or state machine falls behind, so a run without faults must not overload them.
+        if plan.setup.driven && profile == Profile::Calm {
+            let longest_mean = (plan.request_every / 4).min(2000);
+            plan.disk_mean = plan.disk_mean.min(longest_mean);
+            plan.apply_mean = plan.apply_mean.min(longest_mean);
+        }
+
         // The user's service takes precedence over a named workload, and that over the random one.
         let rng = &mut Rng::new(options.seed, Purpose::Service);
         let drawn = rng.pick(&["register", "counter", "append-list"]);
