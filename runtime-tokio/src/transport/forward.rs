@@ -76,7 +76,7 @@ pub(crate) enum ReplyFormat {
     Indexed,
 }
 
-/// What a leader is told about the [ticket](crate::request::tickets) of a command.
+/// The [ticket](crate::request::tickets) information that is sent to the leader with a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Ticket {
     /// Tells the sender's run of this group from all others.

@@ -104,7 +104,8 @@ impl Cluster {
         let dir = self.dir.as_ref().context("no directory")?.path().join(format!("node-{}", place + 1));
         fs::create_dir(&dir)?;
 
-        let (client, peer) = (client_url(place), peer_address(place));
+        let client = client_url(place);
+        let peer = peer_address(place);
         let text = match self.server {
             Server::Quorate(_) => {
                 let peers: Vec<String> = peers.iter().copied().map(peer_address).collect();

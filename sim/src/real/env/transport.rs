@@ -199,7 +199,8 @@ impl Transports {
             let pause = lock(&self.state).rng.below(MAX_SUSPICION_INTERVAL);
             sleep(pause).await;
             let side = side.both()[lock(&self.state).rng.index(2)].clone();
-            let (local, remote) = (&side.local.endpoint, &side.remote.endpoint);
+            let local = &side.local.endpoint;
+            let remote = &side.remote.endpoint;
             if !local.is_up() || self.run.calm.is_set() {
                 continue;
             }
@@ -245,7 +246,8 @@ impl Transports {
     }
 
     fn maybe_report_end(&self, side: &Side) {
-        let (local, remote) = (&side.local.endpoint, &side.remote.endpoint);
+        let local = &side.local.endpoint;
+        let remote = &side.remote.endpoint;
         let (chance, count) = match remote.is_up() {
             true => (FALSE_REPORT_CHANCE, "false reports of an ended process"),
             false => (TRUE_REPORT_CHANCE, "true reports of an ended process"),
