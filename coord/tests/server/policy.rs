@@ -1,21 +1,23 @@
 //! The fast path and tonic apply the same policy: each table of requests runs through both.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use http::Request;
 use prost::Message;
 use quorate_coord::{
     pb::etcdserverpb::{
-        LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, StatusRequest,
-        lease_client::LeaseClient,
+        LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, lease_client::LeaseClient,
     },
     server::MAX_MESSAGE_BYTES,
 };
 use quorate_core::NodeId;
+use tokio::time::sleep;
 use tonic::{Code, Status, codec::CompressionEncoding::Gzip};
 
 use crate::{
     auth::enable_for_root,
-    support::{Served, alone, delete, get, limited, op, put, start, txn, until, within},
+    support::{Served, alone, delete, get, limited, op, put, start, txn, within},
 };
 
 const REQUIRE_LEADER: (&str, &str) = ("hasleader", "true");
@@ -152,21 +154,8 @@ async fn calls_that_require_a_leader_fail_without_one() {
     network.isolate(NodeId(1));
     within(served.node.until(|progress| progress.leadership.leader.is_none())).await.unwrap();
 
-    // An election must fail no request, so the refusals begin only later.
-    until("the node gives up on an election", async || {
-        let mut status = tonic::Request::new(StatusRequest {});
-        status.metadata_mut().insert(REQUIRE_LEADER.0, REQUIRE_LEADER.1.parse().unwrap());
-        served
-            .maintenance()
-            .await
-            .status(status)
-            .await
-            .is_err_and(|it| it.message() == "etcdserver: no leader")
-    })
-    .await;
-
     let refused = |call: Call| (call.with(REQUIRE_LEADER), Code::Unavailable, "etcdserver: no leader");
-    // The requests never end, so the answer cannot come from a proposal that timed out.
+    // The requests never end, so the answer cannot come from a proposal that timed out. The first waits for an election.
     check(served, valid().map(|call| refused(Call { ends: false, ..call }))).await;
     let [stale_read, ..] = valid();
     check(served, [refused(stale_read.clone()), (stale_read.with(("hasleader", "false")), Code::Ok, "")])
@@ -174,18 +163,20 @@ async fn calls_that_require_a_leader_fail_without_one() {
 }
 
 #[tokio::test]
-async fn a_call_that_requires_a_leader_is_admitted_during_an_election() {
+async fn a_call_that_requires_a_leader_waits_for_an_election() {
     let (network, nodes) = start(3).await;
     let served = &nodes[&1];
-    let mut kv = served.kv().await;
-    kv.range(get("a")).await.unwrap();
+    served.kv().await.range(get("a")).await.unwrap();
     network.isolate(NodeId(1));
     within(served.node.until(|progress| progress.leadership.leader.is_none())).await.unwrap();
 
-    // A stale read shows that the call is admitted, without waiting for a leader.
-    let mut request = tonic::Request::new(RangeRequest { serializable: true, ..get("a") });
-    request.metadata_mut().insert(REQUIRE_LEADER.0, REQUIRE_LEADER.1.parse().unwrap());
-    kv.range(request).await.unwrap();
+    let write = Call::new("Put", &put("a", "b")).with(REQUIRE_LEADER);
+    let heal = async {
+        sleep(Duration::from_millis(100)).await;
+        network.heal();
+    };
+    let (fast, through_tonic, ()) = tokio::join!(write.send(served, false), write.send(served, true), heal);
+    assert_eq!([fast.code(), through_tonic.code()], [Code::Ok; 2], "{fast:?}, {through_tonic:?}");
 }
 
 #[tokio::test]

@@ -1,16 +1,15 @@
 //! etcd's require-leader metadata. A client that sets it prefers an immediate error to a node without a
 //! leader, so that it can try another node.
 //!
-//! Calls are still admitted during an election, which must fail no request. Clients may treat the error as final:
-//! kube-apiserver ends its own clients' watches.
+//! An election must fail no request, because clients may treat the error as final: kube-apiserver ends its own clients'
+//! watches. So a stream is opened during one, and any other call waits for its outcome.
 
 use std::{
-    future::{Ready, ready},
     task::{Context, Poll},
     time::Duration,
 };
 
-use futures_util::future::Either;
+use futures_util::future::{BoxFuture, Either};
 use http::{HeaderMap, HeaderName, Request, Response};
 use quorate_coord_machine::Machine;
 use quorate_runtime_tokio::{Leadership, Node};
@@ -22,8 +21,12 @@ use crate::{context::leaderless, status::no_leader};
 
 static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
-/// How long calls are admitted after the loss of the leader. A stream that was [ended](crate::context::Context::stream_end)
-/// for lack of one is not admitted again.
+/// The streams that end by themselves if no leader emerges.
+const STREAMS: [&str; 3] =
+    ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive", "/v3electionpb.Election/Observe"];
+
+/// How long an election may take, from the loss of the leader. A stream that was
+/// [ended](crate::context::Context::stream_end) for lack of one is not admitted again.
 const ELECTION: Duration = Duration::from_secs(2);
 
 /// Whether the request requires a leader.
@@ -52,10 +55,22 @@ impl LeaderCheck {
         Self { node, had_leader }
     }
 
-    /// Fails with "no leader" unless the node knows one, or an election has just begun.
-    pub(crate) fn check(&self) -> Result<(), Status> {
-        let is_admitted = *self.had_leader.borrow() || self.node.leadership().borrow().leader.is_some();
-        is_admitted.then_some(()).ok_or_else(no_leader)
+    /// Returns once the node knows a leader. Fails with "no leader" unless that is by the end of an election.
+    ///
+    /// A write must wait here: once it is proposed, its outcome can no longer be called a refusal.
+    pub(crate) async fn wait(&self) -> Result<(), Status> {
+        let mut leadership = self.node.leadership();
+        let mut had_leader = self.had_leader.clone();
+        tokio::select! {
+            biased;
+            found = leadership.wait_for(|now| now.leader.is_some()) => found.map(drop).map_err(|_| no_leader()),
+            _ = had_leader.wait_for(|had_leader| !had_leader) => Err(no_leader()),
+        }
+    }
+
+    fn admits_at_once(&self, path: &str) -> bool {
+        let is_admitted_stream = STREAMS.contains(&path) && *self.had_leader.borrow();
+        is_admitted_stream || self.node.leadership().borrow().leader.is_some()
     }
 }
 
@@ -81,21 +96,31 @@ impl<S> RequireLeader<S> {
     }
 }
 
-impl<S: Service<Request<B>, Response = Response<Body>>, B> Service<Request<B>> for RequireLeader<S> {
+impl<S, B> Service<Request<B>> for RequireLeader<S>
+where
+    S: Service<Request<B>, Response = Response<Body>, Future: Send + 'static>,
+{
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Either<S::Future, Ready<Result<Response<Body>, S::Error>>>;
+    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, S::Error>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        if is_set(request.headers())
-            && let Err(status) = self.leader.check()
-        {
-            return Either::Right(ready(Ok(status.into_http())));
+        if !is_set(request.headers()) || self.leader.admits_at_once(request.uri().path()) {
+            return Either::Left(self.inner.call(request));
         }
-        Either::Left(self.inner.call(request))
+
+        // The handler does nothing until it is polled.
+        let response = self.inner.call(request);
+        let leader = self.leader.clone();
+        Either::Right(Box::pin(async move {
+            match leader.wait().await {
+                Ok(()) => response.await,
+                Err(status) => Ok(status.into_http()),
+            }
+        }))
     }
 }

@@ -114,7 +114,7 @@ impl KvFastPath {
         async move {
             let answer = async {
                 if needs_leader {
-                    self.context.leader_check.check()?;
+                    self.context.leader_check.wait().await?;
                 }
                 let (body, context, caller) = (self.read(body).await?, &self.context, &caller);
                 // Boxed because these futures are large and differ in size. Those of `Range` and `Put` just
