@@ -88,6 +88,7 @@ impl Server {
     }
 
     /// Adds `time` µs to each piece of work of the store's writer.
+    #[cfg(feature = "embed")]
     pub(crate) fn set_sync_time(&self, time: u64) {
         lock(&self.state).sync_time = time;
     }
