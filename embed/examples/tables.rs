@@ -9,7 +9,7 @@
 //!
 //! Set `DATA` and `HTTP`, such as `127.0.0.1:8080`. For a cluster, also set `ADDRESS`, `PEERS` and `QUORATE_SECRET`.
 
-use std::{env::var, error::Error, fmt::Display, io};
+use std::{env::var, error::Error, io};
 
 use axum::{
     Json, Router,
@@ -64,8 +64,13 @@ struct Filter {
 }
 
 /// The error's text says whether the command may have been applied.
-fn failed(error: impl Display) -> (StatusCode, String) {
-    (StatusCode::SERVICE_UNAVAILABLE, error.to_string())
+#[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
+fn failed(error: quorate::Error) -> (StatusCode, String) {
+    let is_full = matches!(error, quorate::Error::NoSpace);
+    (
+        if is_full { StatusCode::INSUFFICIENT_STORAGE } else { StatusCode::SERVICE_UNAVAILABLE },
+        error.to_string(),
+    )
 }
 
 async fn write(node: Node, command: Command) -> Response<StatusCode> {
@@ -82,7 +87,7 @@ async fn read(State(node): State<Node>, Path(key): Path<String>) -> Response<Byt
 }
 
 async fn list(State(node): State<Node>, Query(filter): Query<Filter>) -> Response<Json<Vec<String>>> {
-    let keys = node.read(|view| view.prefix(VALUES, filter.prefix).map(|(key, _)| key).take(1000).collect());
+    let keys = node.read(|view| view.prefix(VALUES, filter.prefix).keys().take(1000).collect());
     keys.await.map(Json).map_err(failed)
 }
 
@@ -105,7 +110,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     println!("{}", listener.local_addr()?);
     tokio::select! {
         served = axum::serve(listener, routes) => Ok(served?),
-        // A service manager starts the node again, which replaces damaged tables.
+        // A service manager starts the node again.
         stopped = node.stopped() => Err(stopped.to_string().into()),
     }
 }

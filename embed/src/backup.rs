@@ -17,5 +17,5 @@ pub use crate::{
         backup_file::{is_application, write_archive},
         partial::{Partial, Unpublished, refuse_existing},
     },
-    node::backup::{Progress, Schedule},
+    node::backup::{Progress, Schedule, verify_state},
 };

@@ -63,6 +63,17 @@ pub enum Error {
         /// The panic's message and location. Do not show it to untrusted clients.
         why: String,
     },
+    /// The command had no effect, because it would have given two rows the same value in a
+    /// [unique index](crate::tables::Index::unique).
+    #[error("the command had no effect, because {0}")]
+    Conflict(String),
+    /// The command had no effect, because it may add data and a voter's disk is nearly full. Reads and commands that
+    /// [delete](crate::App::frees_space) still work. The [status](crate::Status::problems) names the node.
+    #[error(
+        "the command had no effect, because a voter's disk is full. Until there is room, the cluster takes only \
+         commands that delete data and have at most 64 KiB"
+    )]
+    NoSpace,
     /// A [backup](crate::backup) could not be written or restored, or a recovery was refused.
     #[error("{0}")]
     Backup(String),
@@ -169,16 +180,19 @@ pub enum Stopped {
     },
     /// The log or a snapshot gives another state than it did when it was written. The node has not served that state.
     #[error(
-        "this release computes another state from {} than the one that was recorded, because `apply`, `migrate`, \
+        "this release computes another state from {} than the one that was recorded{}, because `apply`, `migrate`, \
          `state_hash` or the state's type has changed or is not deterministic. The data is intact. Either run the \
          previous release, or raise `VERSION` and let `migrate` turn the change on. {}",
         .index.map_or("the snapshot".to_owned(), |index| format!("the log up to index {index}")),
+        .part.as_ref().map(|part| format!(" ({part} differs)")).unwrap_or_default(),
         if .index.is_some() { ROLL_BACK } else { LOST_FIELD }
     )]
     #[non_exhaustive]
     StateChanged {
         /// The entry after which the states differ, or `None` if a snapshot was read differently.
         index: Option<Index>,
+        /// For tables, a row that differs, if one is known.
+        part: Option<String>,
     },
     /// A majority of the members agree on a state, and this node has another that it could not repair.
     #[error(

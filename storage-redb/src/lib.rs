@@ -92,6 +92,9 @@ pub use archive::{ArchiveHeader, ArchiveReader, ArchiveWriter};
 pub use database::reader::RedbReader;
 pub use error::{Damage, Error, Fact, Lost, Misfit};
 pub use file::directory::{Directory, DirectoryLock};
+// Tables are inspected in the same way. Not a stable interface.
+#[doc(hidden)]
+pub use file::overlay::Overlay;
 pub use inspect::{GroupInspection, Inspection, Inspector, SnapshotInspection};
 pub use offline::Forced;
 pub use options::{Identity, Options};

@@ -3,8 +3,9 @@
 use std::{any::Any, sync::Arc};
 
 use crate::{
-    env::{Clock, Environment, Network},
+    env::{Clock, Environment, Network, space::Space},
     error::{Error, Result},
+    node::Meter,
     state::{Replicate, sinks::Observer},
 };
 
@@ -15,6 +16,8 @@ pub struct Hooks {
     pub environment: Option<Environment>,
     /// Replaces only the network and the clock, in a test cluster.
     pub(crate) network_and_clock: Option<(Arc<dyn Network>, Arc<dyn Clock>)>,
+    /// Replaces the measurement of the disk's free space.
+    pub(super) meter: Option<Meter>,
     /// Holds an `Arc<dyn Observer<S>>`, because a builder does not know `S`.
     observer: Option<Arc<dyn Any + Send + Sync>>,
 }
@@ -23,6 +26,11 @@ impl Hooks {
     /// Shows every step of the node's state to `observer`.
     pub fn observe<S: Replicate>(&mut self, observer: Arc<dyn Observer<S>>) {
         self.observer = Some(Arc::new(observer));
+    }
+
+    /// Has the node take its disk's free space from `measure`.
+    pub fn measure_space(&mut self, measure: impl Fn() -> Space + Send + Sync + 'static) {
+        self.meter = Some(Meter::Hook(Some(Arc::new(measure))));
     }
 
     pub(super) fn observer<S: Replicate>(&self) -> Result<Option<Arc<dyn Observer<S>>>> {

@@ -12,7 +12,7 @@ use crate::{
     error::{Error, Result},
     format::envelope,
     members::control::{RegistryType, Seats},
-    node::{CheckPolicy, Guard, Limits, Options, entry_overhead},
+    node::{CheckPolicy, Guard, Limits, Meter, Options, entry_overhead},
     problem::record_panic_locations,
     replica::{Checks, PROTOCOL, Release},
     state::{Kind, Monitor},
@@ -97,6 +97,7 @@ impl Plan {
                 switches_manually: builder.switch_manually,
             };
             let backups = builder.backups.clone();
+            let meter = if is_real { Meter::Directory(builder.dir.clone()) } else { Meter::Hook(None) };
             let options = Options {
                 kind,
                 release: app,
@@ -104,6 +105,7 @@ impl Plan {
                 limits,
                 initial_hash,
                 backups,
+                meter: builder.hooks.meter.clone().unwrap_or(meter),
                 health: builder.health(),
             };
             let version = Release { protocol: PROTOCOL, app }.pack();

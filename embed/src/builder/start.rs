@@ -67,7 +67,12 @@ impl Builder {
     /// belongs to another node.
     pub async fn start_tables<S: TableService>(self) -> Result<Node<Tables<S>>> {
         let cache_bytes = self.table_cache_bytes;
-        self.start_on_disk(move |dir| Rows::open(dir.clone(), cache_bytes)).await
+        let trusts_past = self.stop_on_divergence && !self.adopt_confirmed_state;
+        let open = move |dir: &Arc<dyn StateDir>| {
+            let rows = Rows::open(dir.clone(), cache_bytes)?;
+            Ok(if trusts_past { rows } else { rows.without_recent_steps() })
+        };
+        self.start_on_disk(open).await
     }
 
     /// Like [`Builder::start`], for a state in your own [database](crate::engine). `open` opens or creates it in the

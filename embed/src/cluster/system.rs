@@ -26,6 +26,7 @@ use super::address::Address;
 use crate::{
     env::{
         Clock, Disk, Environment, Handler, Network, StateDir, SystemRandom,
+        space::{Space, tend_reserve_file},
         state_dir::{self, Subdirectory, has_state},
     },
     error::{Error, Result},
@@ -91,6 +92,10 @@ pub(crate) async fn environment(
         }
     };
     let lock = lock(&dir).map_err(|error| Error::Start(format!("{}: {error}", dir.display())))?;
+
+    // A start writes, so it needs the reserve if something else has filled the disk.
+    Space::of(&dir).inspect(|space| tend_reserve_file(&dir, *space, false));
+
     let disk = Directory { path: dir.into(), has_engine, lock: Arc::new(Mutex::new(Some(lock))) };
     Ok(Environment {
         network,

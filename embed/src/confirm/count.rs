@@ -36,6 +36,9 @@ pub(crate) struct Count {
     pub(crate) learners: Vec<u64>,
     #[prost(message, required, tag = "10")]
     pub(crate) verdicts: Verdicts,
+    /// The members that have reported a full disk (decision 58).
+    #[prost(uint64, repeated, tag = "11")]
+    pub(crate) full_disks: Vec<u64>,
 }
 
 /// The latest state that is a fact.
@@ -123,11 +126,17 @@ impl Count {
         self.learners = learners.to_vec();
         self.verdicts.retain_voters(voters);
         self.confirmed.members.retain(|id| voters.contains(id) || learners.contains(id));
+        self.full_disks.retain(|id| voters.contains(id) || learners.contains(id));
         self.hold.take_if(|hold| !voters.contains(&hold.node) && !learners.contains(&hold.node));
         for comparison in &mut self.open {
             comparison.reports.retain(|report| voters.contains(&report.node));
         }
         self.tally()
+    }
+
+    /// Returns the members for whose sake the cluster refuses growth. It can do without a learner.
+    pub(crate) fn full_voters(&self) -> impl Iterator<Item = u64> {
+        self.full_disks.iter().copied().filter(|id| self.voters.contains(id))
     }
 
     /// Opens a comparison, unless a member's state is being chosen.

@@ -53,12 +53,19 @@ pub(crate) enum Cause {
     Failure(Step),
     /// A step's verdict is not this replica's outcome, but that of the `witness`.
     Verdict { step: Step, witness: u64 },
+    /// The state on disk cannot be read.
+    Damage,
 }
 
 impl Cause {
     /// Returns whether it concerns the outcome of a step, which no setting lets a replica keep.
     pub(crate) const fn is_outcome(self) -> bool {
         matches!(self, Self::Failure(_) | Self::Verdict { .. })
+    }
+
+    /// Returns whether the state must be replaced whatever the settings are. The replica stands aside meanwhile.
+    pub(crate) const fn is_binding(self) -> bool {
+        self.is_outcome() || matches!(self, Self::Damage)
     }
 }
 
@@ -85,7 +92,7 @@ impl Standing {
         let count =
             self.count.as_ref().filter(|count| count.voters.contains(&node) && count.chooser().is_none())?;
         let report_for = |comparison: u64| match self.departure {
-            Some(departure) if departure.cause.is_outcome() => {
+            Some(departure) if departure.cause.is_binding() => {
                 Some(Report { node, comparison, hash: None, basis: count.confirmed.index, is_aside: true })
             }
             Some(_) if goes_on => self.report(node, comparison).map(|report| Report { hash: None, ..report }),

@@ -4,6 +4,7 @@ use std::{
     any::Any,
     fmt::Debug,
     io,
+    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -16,6 +17,7 @@ use quorate_storage_redb::{self as storage, ArchiveReader, Identity, RedbStore};
 use quorate_transport_quic::{Credentials, PeerAddress};
 use redb::StorageBackend;
 
+pub use super::space::Space;
 use crate::members::PeerControl;
 
 /// Answers a peer's request.
@@ -108,6 +110,20 @@ pub trait StateDir: Debug + Send + Sync + 'static {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Takes all files away at once. With `keep`, they replace those that were kept before.
     fn discard(&self, keep: bool) -> io::Result<()>;
+    /// Returns where those files are kept.
+    fn kept_path(&self) -> PathBuf {
+        self.path().with_extension("damaged")
+    }
+    /// Drops a part of a file from the system's cache, so that the next read reaches the disk.
+    fn evict(&self, _name: &str, _bytes: Range<u64>) {}
+    /// Measures its file system.
+    fn space(&self) -> Option<Space> {
+        None
+    }
+    /// Returns whether tables should treat a few kilobytes as large.
+    fn is_simulated(&self) -> bool {
+        false
+    }
     /// Runs `job` on a thread that may block.
     fn spawn(&self, job: Box<dyn FnOnce() + Send>);
 }

@@ -7,6 +7,7 @@
 //! | `random` | The real source of random numbers |
 //! | `state_dir` | The real directory of a state on disk, and the names of its files |
 //! | `backup_file`, `partial` | Write and read one backup, under a temporary name until it is complete |
+//! | `space` | The free space of a disk, and the reserve file |
 //! | `health` | The handle for health checks |
 //! | `build`, `replay_note` | The identity of the executable, and the file that says where a replay has died |
 
@@ -18,6 +19,7 @@ mod machine;
 pub(crate) mod partial;
 mod random;
 pub(crate) mod replay_note;
+pub(crate) mod space;
 pub(crate) mod state_dir;
 
 use std::pin::Pin;

@@ -1,10 +1,13 @@
 //! The real [`StateDir`]: a subdirectory of the data directory.
+//!
+//! It may be a link or a mount point, which puts the state on another volume. Such a directory is never renamed. Its files
+//! move into a subdirectory instead.
 
 use std::{
     any::Any,
     fs::{self, DirBuilder, File, OpenOptions},
     io,
-    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -12,9 +15,15 @@ use quorate_storage_redb::RedbStore;
 use redb::{StorageBackend, backends::FileBackend};
 use tokio::runtime::Handle;
 
-use super::environment::StateDir;
+use super::{environment::StateDir, space::Space};
 
-const STATE: &str = "state";
+pub(crate) const STATE: &str = "state";
+
+/// On another volume, the names of the subdirectories with former files start with this.
+const KEPT: &str = "quorate.kept.";
+
+/// A file system keeps this in its root.
+const LOST_AND_FOUND: &str = "lost+found";
 
 /// While this file exists, the others are known to be corrupt.
 pub(crate) const DAMAGED: &str = "quorate.damaged";
@@ -33,12 +42,20 @@ impl Subdirectory {
     pub(crate) fn of(dir: &Path) -> Self {
         Self { parent: dir.to_owned(), path: dir.join(STATE), runtime: Handle::current() }
     }
+
+    fn aside(&self, reason: &str, is_other_volume: bool) -> PathBuf {
+        if is_other_volume {
+            self.path.join(format!("{KEPT}{reason}"))
+        } else {
+            self.path.with_extension(reason)
+        }
+    }
 }
 
 /// Returns whether the data directory `dir` has a state that is not known to be unusable.
 pub(crate) fn has_state(dir: &Path) -> bool {
     let state = dir.join(STATE);
-    let has_files = fs::read_dir(&state).is_ok_and(|mut files| files.next().is_some());
+    let has_files = list(&state).is_ok_and(|names| !names.is_empty());
     has_files && !state.join(DAMAGED).exists() && !state.join(UNFINISHED).exists()
 }
 
@@ -46,6 +63,15 @@ pub(crate) fn has_state(dir: &Path) -> bool {
 /// be deleted.
 pub(crate) fn set_aside(dir: &Path, to: &Path) -> io::Result<bool> {
     let has_state = dir.join(STATE).try_exists()? && !dir.join(STATE).join(UNFINISHED).try_exists()?;
+    if has_state && is_other_volume(dir)? {
+        let name = to.file_name().unwrap_or_default().to_string_lossy();
+        let has_files = !list(&dir.join(STATE))?.is_empty();
+        if has_files {
+            move_files(&dir.join(STATE), &dir.join(STATE).join(format!("{KEPT}{name}")))?;
+        }
+        return Ok(has_files);
+    }
+
     if has_state {
         create(to)?;
         fs::rename(dir.join(STATE), to.join(STATE))?;
@@ -53,6 +79,34 @@ pub(crate) fn set_aside(dir: &Path, to: &Path) -> io::Result<bool> {
         sync(dir)?;
     }
     Ok(has_state)
+}
+
+/// Returns whether the state of the data directory `dir` is a link or a mount point.
+fn is_other_volume(dir: &Path) -> io::Result<bool> {
+    let state = fs::symlink_metadata(dir.join(STATE))?;
+    Ok(state.is_symlink() || state.dev() != fs::metadata(dir)?.dev())
+}
+
+/// Returns the names of the current state's files.
+fn list(state: &Path) -> io::Result<Vec<String>> {
+    let names = fs::read_dir(state)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    let mut names = names.collect::<io::Result<Vec<_>>>()?;
+    names.retain(|name| !name.starts_with(KEPT) && name != LOST_AND_FOUND);
+    Ok(names)
+}
+
+/// Moves the state's files to `to`. Its marks go last, so that a crash leaves no part that looks usable.
+fn move_files(state: &Path, to: &Path) -> io::Result<()> {
+    create(to)?;
+    let (marks, files): (Vec<_>, Vec<_>) =
+        list(state)?.into_iter().partition(|name| [DAMAGED, UNFINISHED].contains(&&**name));
+
+    for names in [files, marks] {
+        names.iter().try_for_each(|name| fs::rename(state.join(name), to.join(name)))?;
+        sync(to)?;
+        sync(state)?;
+    }
+    Ok(())
 }
 
 fn create(dir: &Path) -> io::Result<()> {
@@ -69,13 +123,23 @@ impl StateDir for Subdirectory {
     }
 
     fn lock(&self) -> io::Result<Box<dyn Any + Send + Sync>> {
+        if let Ok(target) = fs::read_link(&self.path)
+            && !self.path.try_exists()?
+        {
+            let why = format!(
+                "it is a link to {}, which does not exist; mount that volume, or create the directory",
+                target.display()
+            );
+            return Err(io::Error::new(io::ErrorKind::NotFound, why));
+        }
+
         create(&self.path)?;
         sync(&self.parent)?;
         Ok(Box::new(RedbStore::lock_directory(&self.path).map_err(io::Error::other)?))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        fs::read_dir(&self.path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+        list(&self.path)
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
@@ -91,15 +155,43 @@ impl StateDir for Subdirectory {
     }
 
     fn discard(&self, keep: bool) -> io::Result<()> {
-        let aside = self.path.with_extension(if keep { "damaged" } else { "unfinished" });
+        let is_other_volume = is_other_volume(&self.parent)?;
+        let aside = self.aside(if keep { "damaged" } else { "unfinished" }, is_other_volume);
         if aside.try_exists()? {
             fs::remove_dir_all(&aside)?;
         }
-        fs::rename(&self.path, &aside)?;
-        sync(&self.parent)?;
+
+        if is_other_volume {
+            move_files(&self.path, &aside)?;
+        } else {
+            fs::rename(&self.path, &aside)?;
+            sync(&self.parent)?;
+        }
+
         // Without its mark, the directory can be moved back.
         let _absent = fs::remove_file(aside.join(DAMAGED));
         if keep { Ok(()) } else { fs::remove_dir_all(&aside) }
+    }
+
+    fn kept_path(&self) -> PathBuf {
+        self.aside("damaged", is_other_volume(&self.parent).unwrap_or(false))
+    }
+
+    #[cfg(target_os = "linux")]
+    fn evict(&self, name: &str, bytes: std::ops::Range<u64>) {
+        use nix::fcntl::{PosixFadviseAdvice::POSIX_FADV_DONTNEED, posix_fadvise};
+
+        // A length of 0 would mean all of the file.
+        if !bytes.is_empty()
+            && let Ok(file) = File::open(self.path.join(name))
+            && let (Ok(start), Ok(len)) = (bytes.start.try_into(), (bytes.end - bytes.start).try_into())
+        {
+            let _only_advice = posix_fadvise(file, start, len, POSIX_FADV_DONTNEED);
+        }
+    }
+
+    fn space(&self) -> Option<Space> {
+        Space::of(&self.path)
     }
 
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) {

@@ -20,7 +20,7 @@ use serde_path_to_error::{Deserializer as Tracked, Track};
 
 use super::{
     fingerprint::{Fingerprint, difference},
-    markers::{FAILED_STEP, FAILURE, REFUSAL},
+    markers::{CONFLICT, FAILED_STEP, FAILURE, NO_SPACE, REFUSAL},
     tagged,
     walk::type_path,
 };
@@ -211,6 +211,36 @@ pub(crate) fn failed_step_in(reply: &[u8]) -> Option<(u64, u32)> {
     Some((u64::from_le_bytes(*index), u32::from_le_bytes(position.try_into().ok()?)))
 }
 
+/// Why tables have undone a command that is otherwise correct.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[allow(unreachable_pub, reason = "`Replicate` needs it, which Rust overlooks before 1.95")]
+pub enum Declined {
+    /// It violates the unique index that the text names.
+    #[error("{0}")]
+    Conflict(String),
+    /// It would grow the tables while a voter's disk is nearly full.
+    #[error("a voter's disk is full")]
+    NoSpace,
+}
+
+impl Declined {
+    /// Appends it as a reply.
+    pub(crate) fn write(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Conflict(what) => out.extend([&[CONFLICT], what.as_bytes()].concat()),
+            Self::NoSpace => out.push(NO_SPACE),
+        }
+    }
+
+    pub(crate) fn in_reply(reply: &[u8]) -> Option<Self> {
+        match reply {
+            [CONFLICT, what @ ..] => Some(Self::Conflict(printable(String::from_utf8_lossy(what)))),
+            [NO_SPACE] => Some(Self::NoSpace),
+            _ => None,
+        }
+    }
+}
+
 /// Returns the reason, if `reply` is from [`write_refusal`].
 pub(crate) fn refusal_in(reply: &[u8]) -> Option<CodecError> {
     reply.strip_prefix(&[REFUSAL]).map(|why| unencodable(String::from_utf8_lossy(why)))
@@ -225,16 +255,14 @@ fn is_same_variant<T>(a: &T, b: &T) -> bool {
 #[cold]
 fn locate<T: DeserializeOwned>(bytes: &[u8], error: CodecError) -> CodecError {
     let CodecError::Decode(why) = &error else { return error };
-    let mut track = Track::new();
-    let _failed_before = read_tracked::<T>(bytes, &mut track);
 
-    let subject = subject(track.path().to_string().trim_start_matches('.'));
+    let subject = subject(&path_of_error::<T>(bytes));
     CodecError::Decode(printable(format!(
         "{subject} cannot be decoded again: {why}; check its serde attributes: a skipped field needs `default`"
     )))
 }
 
-fn subject(path: &str) -> String {
+pub(crate) fn subject(path: &str) -> String {
     if path.is_empty() { "it".to_owned() } else { format!("`{path}`") }
 }
 
@@ -262,6 +290,34 @@ fn write_as<T: Serialize>(version: u8, value: &T, mut out: impl Write) -> Result
     }
     let mut serializer = rmp_serde::Serializer::new(out).with_struct_map().with_human_readable();
     value.serialize(&mut serializer).map_err(unencodable)
+}
+
+/// Returns whether `bytes` are exactly the encoding of `value`.
+pub(crate) fn encodes_as<T: Serialize>(value: &T, bytes: &[u8]) -> bool {
+    struct Expected<'a>(&'a [u8]);
+
+    impl Write for Expected<'_> {
+        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+            self.0 = self.0.strip_prefix(bytes).ok_or(ErrorKind::InvalidData)?;
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+
+    let mut expected = Expected(bytes);
+    let version = bytes.first().copied().unwrap_or(MESSAGE_PACK);
+    write_as(version, value, &mut expected).is_ok() && expected.0.is_empty()
+}
+
+/// Returns the path of the field at which `bytes` fail to decode, or an empty one if that is the whole value.
+#[cold]
+pub(crate) fn path_of_error<T: DeserializeOwned>(bytes: &[u8]) -> String {
+    let mut track = Track::new();
+    let _failed_before = read_tracked::<T>(bytes, &mut track);
+    track.path().to_string().trim_start_matches('.').to_owned()
 }
 
 /// Decodes a value that may be too large to hold in memory twice.

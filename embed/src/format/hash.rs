@@ -12,9 +12,19 @@ use super::walk::{Error, MAX_DEPTH, is_ordered};
 
 /// Returns the hash of `value`, or `None` if it is too deep or its serialization fails.
 pub(crate) fn of<T: Serialize>(value: &T) -> Option<u64> {
+    without_variants(value, &[])
+}
+
+/// Like [`of`], but a field that holds a variant counts as empty if `ignored` has its [`variant_in_field`].
+pub(super) fn without_variants<T: Serialize>(value: &T, ignored: &[u64]) -> Option<u64> {
     let splits = LISTS.get().is_some();
-    let digest = value.serialize(Hasher { depth: 0, splits, place: 0 });
+    let digest = value.serialize(Hasher { depth: 0, splits, place: 0, ignored });
     digest.map_err(|error| ERROR.set(Some(error.0))).ok().map(|digest| digest.hash)
+}
+
+/// Returns what a field with this name and this unit variant adds to the hash of its struct.
+pub(super) fn variant_in_field(field: &str, variant: &str) -> u64 {
+    mix(Digest::text(field).hash, Digest::word(Kind::Nil, 0).in_variant(variant).hash)
 }
 
 /// The hash of a state, with the order of its lists apart from its contents.
@@ -158,16 +168,16 @@ impl Digest {
 }
 
 /// Accumulates the parts of a tuple, collection or struct.
-struct Compound {
+struct Compound<'a> {
     digest: Digest,
     variant: Option<&'static str>,
     /// The hash of the map key whose value comes next.
     key: u64,
     /// Hashes the parts.
-    hasher: Hasher,
+    hasher: Hasher<'a>,
 }
 
-impl Compound {
+impl Compound<'_> {
     fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
         value.serialize(self.hasher).map(|value| self.add(value))
     }
@@ -183,8 +193,9 @@ impl Compound {
 
     fn entry<T: Serialize + ?Sized>(&mut self, key: u64, value: &T) -> Result<(), Error> {
         let value = value.serialize(Hasher { place: mix(self.hasher.place, key), ..self.hasher })?;
-        if !(self.digest.kind == Kind::Struct && value.empty) {
-            self.digest.hash = self.digest.hash.wrapping_add(mix(key, value.hash));
+        let term = mix(key, value.hash);
+        if !(self.digest.kind == Kind::Struct && (value.empty || self.hasher.ignored.contains(&term))) {
+            self.digest.hash = self.digest.hash.wrapping_add(term);
             self.digest.empty = false;
         }
         Ok(())
@@ -196,15 +207,17 @@ impl Compound {
 }
 
 #[derive(Clone, Copy)]
-struct Hasher {
+struct Hasher<'a> {
     depth: usize,
     /// Whether the order of lists goes into [`LISTS`] instead of the hash.
     splits: bool,
     /// The hash of the fields and keys that lead here, so that two lists cannot trade their orders unnoticed.
     place: u64,
+    /// See [`without_variants`].
+    ignored: &'a [u64],
 }
 
-impl Hasher {
+impl<'a> Hasher<'a> {
     fn nested(self) -> Result<Self, Error> {
         if self.depth < MAX_DEPTH {
             Ok(Self { depth: self.depth + 1, ..self })
@@ -213,7 +226,7 @@ impl Hasher {
         }
     }
 
-    fn compound(self, kind: Kind, variant: Option<&'static str>) -> Result<Compound, Error> {
+    fn compound(self, kind: Kind, variant: Option<&'static str>) -> Result<Compound<'a>, Error> {
         Ok(Compound { digest: Digest::word(kind, 0), variant, key: 0, hasher: self.nested()? })
     }
 }
@@ -227,16 +240,16 @@ macro_rules! widen {
     )+};
 }
 
-impl Serializer for Hasher {
+impl<'a> Serializer for Hasher<'a> {
     type Ok = Digest;
     type Error = Error;
-    type SerializeSeq = Compound;
-    type SerializeTuple = Compound;
-    type SerializeTupleStruct = Compound;
-    type SerializeTupleVariant = Compound;
-    type SerializeMap = Compound;
-    type SerializeStruct = Compound;
-    type SerializeStructVariant = Compound;
+    type SerializeSeq = Compound<'a>;
+    type SerializeTuple = Compound<'a>;
+    type SerializeTupleStruct = Compound<'a>;
+    type SerializeTupleVariant = Compound<'a>;
+    type SerializeMap = Compound<'a>;
+    type SerializeStruct = Compound<'a>;
+    type SerializeStructVariant = Compound<'a>;
 
     widen!(serialize_u128: serialize_u8(u8), serialize_u16(u16), serialize_u32(u32), serialize_u64(u64));
     widen!(serialize_i128: serialize_i8(i8), serialize_i16(i16), serialize_i32(i32), serialize_i64(i64));
@@ -334,15 +347,15 @@ impl Serializer for Hasher {
         Ok(compound.finish())
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Compound, Error> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<Compound<'a>, Error> {
         self.compound(Kind::Set, None)
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Compound, Error> {
+    fn serialize_tuple(self, _: usize) -> Result<Compound<'a>, Error> {
         self.compound(Kind::Tuple, None)
     }
 
-    fn serialize_tuple_struct(self, _: &'static str, len: usize) -> Result<Compound, Error> {
+    fn serialize_tuple_struct(self, _: &'static str, len: usize) -> Result<Compound<'a>, Error> {
         self.serialize_tuple(len)
     }
 
@@ -352,16 +365,16 @@ impl Serializer for Hasher {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Compound, Error> {
+    ) -> Result<Compound<'a>, Error> {
         self.compound(Kind::Tuple, Some(variant))
     }
 
-    fn serialize_map(self, len: Option<usize>) -> Result<Compound, Error> {
+    fn serialize_map(self, len: Option<usize>) -> Result<Compound<'a>, Error> {
         // serde presents a struct with a flattened field as a map of unknown length.
         self.compound(if len.is_some() { Kind::Map } else { Kind::Struct }, None)
     }
 
-    fn serialize_struct(self, _: &'static str, _: usize) -> Result<Compound, Error> {
+    fn serialize_struct(self, _: &'static str, _: usize) -> Result<Compound<'a>, Error> {
         self.compound(Kind::Struct, None)
     }
 
@@ -371,7 +384,7 @@ impl Serializer for Hasher {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Compound, Error> {
+    ) -> Result<Compound<'a>, Error> {
         self.compound(Kind::Struct, Some(variant))
     }
 }
@@ -379,7 +392,7 @@ impl Serializer for Hasher {
 /// Implements serde's traits for compounds whose parts are elements, or named fields if `$key` is given.
 macro_rules! compound {
     ($name:ident, $method:ident($($key:ident)?), $add:ident) => {
-        impl ser::$name for Compound {
+        impl ser::$name for Compound<'_> {
             type Ok = Digest;
             type Error = Error;
 
@@ -401,7 +414,7 @@ compound!(SerializeTupleVariant, serialize_field(), element);
 compound!(SerializeStruct, serialize_field(name), entry);
 compound!(SerializeStructVariant, serialize_field(name), entry);
 
-impl ser::SerializeMap for Compound {
+impl ser::SerializeMap for Compound<'_> {
     type Ok = Digest;
     type Error = Error;
 

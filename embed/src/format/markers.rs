@@ -36,5 +36,11 @@ pub(crate) const SPLIT_HASH: u8 = 0xf6;
 /// Starts the reply to a command that has failed. Its index and position follow, as 8 and 4 little-endian bytes.
 pub(crate) const FAILED_STEP: u8 = 0xf5;
 
+/// Starts the text that takes the place of the reply to a command that violates a unique index.
+pub(crate) const CONFLICT: u8 = 0xf4;
+
+/// The reply to a command that would have grown the tables on a full disk.
+pub(crate) const NO_SPACE: u8 = 0xf3;
+
 /// The first bytes of the snapshots and backups of a [`Node`](crate::Node).
 pub(crate) const SNAPSHOT_MAGIC: &[u8; 4] = b"QREP";

@@ -7,6 +7,7 @@
 //! | `hash`, `fingerprint`, `walk` | Hash and compare serde values |
 //! | `names`, `trace` | Find the variants and fields that a type can decode |
 //! | `values` | Tells whether decoding loses data |
+//! | `row` | Hashes the value in a row of a table |
 //! | `batch` | Joins several commands, or their replies |
 //! | `envelope` | Carries the time, a seed and a fence through the log |
 //! | `stream` | Adapts a snapshot's source and sink to `std::io` |
@@ -18,9 +19,10 @@ pub(crate) mod fingerprint;
 pub(crate) mod hash;
 pub(crate) mod markers;
 pub(crate) mod names;
+pub(crate) mod row;
 pub(crate) mod stream;
 mod tagged;
-mod trace;
+pub(crate) mod trace;
 pub(crate) mod values;
 mod walk;
 

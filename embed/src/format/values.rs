@@ -1,50 +1,114 @@
 //! Tells whether a type drops part of an encoding, as one does whose field was renamed.
+//!
+//! Both checks look at the *leaves*: the values without parts, and the empty collections. They ignore names and order,
+//! so an alias is no loss.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use serde::{
     Deserialize, Deserializer,
-    de::{IgnoredAny, MapAccess, SeqAccess, Visitor},
+    de::{MapAccess, SeqAccess, Visitor},
 };
 
-use super::codec;
+use super::{codec, hash::mix_bytes};
 
-/// Returns whether `again`, the encoding of what `stored` decodes as, has lost a value.
-///
-/// It counts the values, and ignores their names. So an alias is no loss, and neither is a field that was empty.
+/// Returns whether `again`, the encoding of what `stored` decodes as, has fewer leaves that are not zero or empty.
 pub(crate) fn has_lost_values(stored: &[u8], again: &[u8]) -> bool {
-    let count = |bytes| codec::decode(bytes).map_or(0, |Count(values)| values);
+    let count = |bytes| leaves(bytes).iter().filter(|leaf| !leaf.is_empty).count();
     count(again) < count(stored)
 }
 
-/// The number of values without parts in an encoding, apart from keys and those that are zero or empty.
-struct Count(u64);
+/// Returns the path of a leaf of `stored` that `again` lacks, or has with another value.
+pub(crate) fn lost_value(stored: &[u8], again: &[u8]) -> Option<String> {
+    let mut unmatched = leaves(stored);
 
-impl<'de> Deserialize<'de> for Count {
-    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        input.deserialize_any(Self(0))
+    // A leaf that has stayed in its place must not stand in for an equal one that was lost.
+    let mut counts = BTreeMap::<_, usize>::new();
+    for leaf in leaves(again) {
+        *counts.entry((leaf.hash, leaf.path)).or_default() += 1;
+    }
+    unmatched.retain(|leaf| !take(counts.get_mut(&(leaf.hash, leaf.path.clone()))));
+
+    let mut elsewhere = BTreeMap::<_, usize>::new();
+    for ((hash, _), count) in counts {
+        *elsewhere.entry(hash).or_default() += count;
+    }
+    unmatched.into_iter().find(|leaf| !take(elsewhere.get_mut(&leaf.hash))).map(|leaf| leaf.path)
+}
+
+/// Lowers a count by one, unless it is zero.
+fn take(count: Option<&mut usize>) -> bool {
+    count.filter(|count| **count > 0).map(|count| *count -= 1).is_some()
+}
+
+struct Leaf {
+    path: String,
+    hash: u64,
+    is_empty: bool,
+}
+
+fn leaves(encoded: &[u8]) -> Vec<Leaf> {
+    codec::decode(encoded).map(|Leaves(leaves)| leaves).unwrap_or_default()
+}
+
+/// The leaves of a value. `None` and `()` have none.
+struct Leaves(Vec<Leaf>);
+
+impl Leaves {
+    fn one(bytes: &[u8], is_empty: bool) -> Self {
+        Self(vec![Leaf { path: String::new(), hash: mix_bytes(bytes.len() as u64, bytes), is_empty }])
+    }
+
+    /// A number that changes its type keeps its value.
+    fn number(value: impl fmt::Display) -> Self {
+        let text = value.to_string();
+        Self::one(text.as_bytes(), text == "0" || text == "-0")
+    }
+
+    fn add(&mut self, step: &str, Self(part): Self) {
+        let under_step = |leaf: Leaf| {
+            let dot = if leaf.path.is_empty() || leaf.path.starts_with('[') { "" } else { "." };
+            Leaf { path: format!("{step}{dot}{}", leaf.path), ..leaf }
+        };
+        self.0.extend(part.into_iter().map(under_step));
     }
 }
 
-/// Implements `Visitor` methods for values without parts.
-macro_rules! leaves {
+impl<'de> Deserialize<'de> for Leaves {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        input.deserialize_any(Self(Vec::new()))
+    }
+}
+
+/// Implements `Visitor` methods for numbers.
+macro_rules! numbers {
     ($($method:ident($type:ty)),+) => {$(
         fn $method<E>(self, value: $type) -> Result<Self, E> {
-            Ok(Self((value != <$type>::default()).into()))
+            Ok(Self::number(value))
         }
     )+};
 }
 
-#[expect(clippy::float_cmp, reason = "only zero is compared")]
-impl<'de> Visitor<'de> for Count {
+impl<'de> Visitor<'de> for Leaves {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("any value")
     }
 
-    leaves!(visit_bool(bool), visit_f64(f64), visit_str(&str), visit_bytes(&[u8]));
-    leaves!(visit_u64(u64), visit_u128(u128), visit_i64(i64), visit_i128(i128));
+    numbers!(visit_u64(u64), visit_u128(u128), visit_i64(i64), visit_i128(i128), visit_f64(f64));
+
+    fn visit_bool<E>(self, value: bool) -> Result<Self, E> {
+        Ok(Self::one(&[value.into()], !value))
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Self, E> {
+        Ok(Self::one(value.as_bytes(), value.is_empty()))
+    }
+
+    fn visit_bytes<E>(self, value: &[u8]) -> Result<Self, E> {
+        Ok(Self::one(value, value.is_empty()))
+    }
 
     fn visit_unit<E>(self) -> Result<Self, E> {
         Ok(self)
@@ -59,33 +123,72 @@ impl<'de> Visitor<'de> for Count {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut elements: A) -> Result<Self, A::Error> {
-        while let Some(Self(values)) = elements.next_element()? {
-            self.0 += values;
+        let mut position = 0;
+        while let Some(element) = elements.next_element()? {
+            self.add(&format!("[{position}]"), element);
+            position += 1;
         }
-        Ok(self)
+        Ok(if position == 0 { Self::one(&[], true) } else { self })
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<Self, A::Error> {
-        while let Some((IgnoredAny, Self(values))) = entries.next_entry()? {
-            self.0 += values;
+        let mut is_empty = true;
+        while let Some((Name(name), value)) = entries.next_entry()? {
+            self.add(&name, value);
+            is_empty = false;
         }
-        Ok(self)
+        Ok(if is_empty { Self::one(&[], true) } else { self })
+    }
+}
+
+/// The name of a field, or the key of a map as far as it can be printed.
+struct Name(String);
+
+impl<'de> Deserialize<'de> for Name {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        #[serde(untagged)]
+        enum Key {
+            Text(String),
+            Number(i64),
+            Other(serde::de::IgnoredAny),
+        }
+
+        Ok(Self(match Key::deserialize(input)? {
+            Key::Text(text) => text,
+            Key::Number(number) => number.to_string(),
+            Key::Other(_) => "?".to_owned(),
+        }))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
+
+    fn encode(fields: &[(&str, Option<u64>)]) -> bytes::Bytes {
+        codec::encode(&BTreeMap::from_iter(fields.to_vec())).unwrap()
+    }
 
     #[test]
     fn only_a_value_that_is_not_empty_can_be_lost() {
-        let encode =
-            |fields: &[(&str, Option<u64>)]| codec::encode(&BTreeMap::from_iter(fields.to_vec())).unwrap();
         let stored = encode(&[("amount", Some(5)), ("tip", Some(1)), ("note", None)]);
 
         assert!(has_lost_values(&stored, &encode(&[("amount", Some(5)), ("gratuity", None)])));
         assert!(!has_lost_values(&stored, &encode(&[("amount", Some(5)), ("gratuity", Some(1))])));
+    }
+
+    #[test]
+    fn a_lost_or_altered_value_is_named() {
+        let stored = encode(&[("a", Some(0)), ("b", Some(0)), ("c", None)]);
+        let lost = |again| lost_value(&stored, &encode(again));
+
+        assert_eq!(lost(&[("b", Some(0)), ("z", Some(0))]), None);
+        assert_eq!(lost(&[("b", Some(0)), ("z", None)]).unwrap(), "a");
+        assert_eq!(lost(&[("a", Some(0)), ("b", Some(1))]).unwrap(), "b");
+
+        let narrowed =
+            lost_value(&codec::encode(&[(1, 0.1_f64)]).unwrap(), &codec::encode(&[(1.0, 0.1_f32)]).unwrap());
+        assert_eq!(narrowed.unwrap(), "[0][1]");
     }
 }

@@ -19,6 +19,7 @@ use super::{
     envelope_writer::EnvelopeWriter,
     guard::Guard,
     shared::{CheckPolicy, NodeShared},
+    space::Meter,
     submit::{Limits, Submitter},
     tasks::{EARLY_TASKS, TASKS, Task},
 };
@@ -37,6 +38,9 @@ use crate::{
 /// How long a read waits for the verdict on a failed step.
 const VERDICT_TICKS: u32 = 5;
 
+/// While a voter's disk is full, larger commands would use up the reserve, even if they are refused later.
+const MAX_BYTES_WITHOUT_SPACE: usize = 64 << 10;
+
 /// The settings that a node needs once its member runs.
 pub(crate) struct Options {
     pub(crate) kind: Kind,
@@ -47,6 +51,7 @@ pub(crate) struct Options {
     /// The hash of the state with which this node was started.
     pub(crate) initial_hash: Option<u64>,
     pub(crate) backups: Option<Schedule>,
+    pub(crate) meter: Meter,
     pub(crate) health: Health,
 }
 
@@ -83,6 +88,7 @@ impl AnyNode {
             cluster: member.client.cluster,
             dir: member.dir(),
             backup_dir: options.backups.as_ref().map(|schedule| schedule.dir.clone()),
+            meter: options.meter.clone(),
             guard,
             has_run_before: member.has_run_before(),
             has_started: Flag::default(),
@@ -99,6 +105,7 @@ impl AnyNode {
         let mut node = Self { member, shared, tasks: JoinSet::new() };
         Box::pin(async move {
             node.shared.remove_partial_backups().await;
+            node.shared.reserve_space().await;
             node.spawn(EARLY_TASKS);
             if let Err(stopped) = node.until_ready(options).await {
                 node.member.shutdown().await;
@@ -158,6 +165,9 @@ impl AnyNode {
         submitter.check_size(&command)?;
         if monitor.is_full.get() {
             return Err(too_much_unconfirmed());
+        }
+        if command.len() > MAX_BYTES_WITHOUT_SPACE && monitor.is_out_of_space.get() {
+            return Err(Error::NoSpace);
         }
 
         let result = if required_version <= monitor.version() && fence.is_none() {

@@ -13,6 +13,7 @@
 //! | `divergence` | Records and compares the state's hash while a member runs a release without confirmations |
 //! | `verdicts` | Vote on the steps that have failed, and have a half-changed state rebuilt |
 //! | `tasks`, `stalls` | List the supervised tasks; notice a state machine that is stuck |
+//! | `space`, `upkeep` | Watch the disk's free space; check the release against the tables, and scrub them |
 //! | `ticks`, `skew` | Drive the replicated clock; report and correct its error |
 //! | `leader`, `status`, `backup` | Tasks on the leader, health checks, and backups |
 
@@ -29,12 +30,14 @@ mod membership;
 mod repair;
 mod shared;
 mod skew;
+mod space;
 mod stalls;
 mod startup;
 mod status;
 mod submit;
 mod tasks;
 mod ticks;
+mod upkeep;
 mod verdicts;
 mod versions;
 
@@ -46,22 +49,23 @@ use quorate_runtime_tokio::Consistency;
 use quorate_transport_quic::Credentials;
 use tokio::time::Instant;
 
+#[cfg(doc)]
+use crate::env::Health;
 use crate::{
     confirm::Step,
     env::{Probe as _, Status, backup_file::Source},
-    error::{Result, Stopped},
+    error::{Error, Result, Stopped},
     format::codec,
     replica::Replica,
     state::{Adapter as _, Events, Reading, Replicate, events::Topic},
 };
-#[cfg(doc)]
-use crate::{env::Health, error::Error};
 use shared::NodeShared;
 
 pub(crate) use any::{AnyNode, Options};
 pub(crate) use guard::Guard;
 pub use membership::MemberInfo;
 pub(crate) use shared::CheckPolicy;
+pub(crate) use space::Meter;
 pub(crate) use submit::{Limits, entry_overhead};
 
 /// A running member of a cluster. Every call works on every node, leader or not.
@@ -117,6 +121,9 @@ impl<S: Replicate> Node<S> {
         // A command of a later version has an error of its own.
         if shared.monitor.has_unknown_variants.get() && required_version <= shared.monitor.version() {
             shared.refuse_unknown_variant(&|variant| S::PrivateAdapter::has_variant(&command, variant))?;
+        }
+        if shared.monitor.is_out_of_space.get() && !S::PrivateAdapter::frees_space(&command) {
+            return Err(Error::NoSpace);
         }
         let command = S::PrivateAdapter::encode(command, shared.monitor.formats())?;
 

@@ -30,10 +30,10 @@ impl NodeShared {
         loop {
             let Departure { index, cause, .. } = self.monitor.until(|standing| standing.departure).await;
             let node = self.raft.id();
-            if !self.policy.stops && !cause.is_outcome() {
+            if !self.policy.stops && !cause.is_binding() {
                 error!(%node, %index, "this node serves another state than its cluster has confirmed");
                 let has_ended =
-                    |it: &Standing| it.departure.is_none_or(|it| it.cause.is_outcome()).then_some(());
+                    |it: &Standing| it.departure.is_none_or(|it| it.cause.is_binding()).then_some(());
                 self.monitor.until(has_ended).await;
                 self.leave_the_past().await;
                 continue;
@@ -52,7 +52,9 @@ impl NodeShared {
                 return self.stop_and_wait(Stopped::Diverged { node, index: Index(index) }).await;
             }
 
-            error!(%node, %index, "this node's state is not the confirmed one; it serves nothing until it has a peer's");
+            if departure.cause != Cause::Damage {
+                error!(%node, %index, "this node's state is not the confirmed one; it serves nothing until it has a peer's");
+            }
             let began = Instant::now();
             tokio::select! {
                 biased;
@@ -63,7 +65,7 @@ impl NodeShared {
             }
             match departure.cause {
                 Cause::Hash => repaired_at = Some(Instant::now()),
-                Cause::Choice => {}
+                Cause::Choice | Cause::Damage => {}
                 // A client may repeat the command, and each repair costs a peer a snapshot.
                 Cause::Failure(_) | Cause::Verdict { .. } => {
                     sleep(began.elapsed().min(self.policy.tick * TICKS_PER_COMPARISON)).await;
@@ -93,7 +95,7 @@ impl NodeShared {
             || match departure.cause {
                 Cause::Hash => false,
                 Cause::Failure(_) => !is_release_wrong,
-                Cause::Choice | Cause::Verdict { .. } => true,
+                Cause::Choice | Cause::Verdict { .. } | Cause::Damage => true,
             };
         if !is_alone && (is_excused || !(is_release_wrong || is_on_probation)) {
             return None;
@@ -120,7 +122,7 @@ impl NodeShared {
                      which saves the state"
                 ),
             },
-            (false, true) => Stopped::StateChanged { index: Some(index) },
+            (false, true) => Stopped::StateChanged { index: Some(index), part: None },
             (false, false) => Stopped::Diverged { node: self.raft.id(), index },
         })
     }
@@ -242,6 +244,18 @@ impl NodeShared {
 
     pub(super) fn repair_problem(&self) -> Problem {
         let sources: Vec<_> = self.sources().iter().map(ToString::to_string).collect();
+        if self.monitor.is_damaged.get() {
+            let what = format!(
+                "this node's state is damaged, and it waits for a snapshot from one of the nodes [{}]",
+                sources.join(", ")
+            );
+            return Problem::new(
+                ProblemKind::Damaged,
+                what,
+                "Check the disk. If all members are damaged, restore a backup",
+            );
+        }
+
         let what = format!(
             "this node's state is not the confirmed one, and it waits for a snapshot from one of the nodes [{}]",
             sources.join(", ")

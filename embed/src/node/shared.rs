@@ -15,7 +15,7 @@ use tokio::{
 };
 use tracing::error;
 
-use super::{backup, guard::Guard, submit::Submitter, versions::Offer};
+use super::{backup, guard::Guard, space::Meter, submit::Submitter, versions::Offer};
 use crate::{
     cluster::{NodeFile, Survey},
     error::Stopped,
@@ -46,6 +46,7 @@ pub(super) struct NodeShared {
     pub(super) dir: Option<PathBuf>,
     /// See [`Builder::backups`](crate::Builder::backups).
     pub(super) backup_dir: Option<PathBuf>,
+    pub(super) meter: Meter,
     pub(super) guard: Arc<Guard>,
     /// Whether the node's directory was in use before this start.
     pub(super) has_run_before: bool,

@@ -32,6 +32,7 @@ impl NodeShared {
             // If this fails, the node still serves reads, and its commands wait for a later survey.
             self.submitter.envelopes().clock.refresh().await;
         }
+        self.check_declared_tables().await;
         self.establish_formats().await;
 
         let recorded = self.inspect(|replica| replica.initial_hash()).await.unwrap_or_default();
@@ -46,6 +47,8 @@ impl NodeShared {
         if self.policy.compares {
             self.check_state().await;
         }
+        self.check_recent_steps().await;
+
         if self.monitor.confirms() {
             self.offer_and_switch().await;
         }

@@ -100,11 +100,18 @@ impl Probe for NodeShared {
             };
             let applied = self.raft.progress().borrow().applied;
             let state_problem = self.state_problem();
-            let is_diverged = state_problem.is_some() || self.is_disputed_before_gate().await;
+            let differs = state_problem.as_ref().is_some_and(|problem| problem.kind != ProblemKind::Damaged);
+            let is_diverged = differs || self.is_disputed_before_gate().await;
             let backups = self.backups.borrow().clone();
             let switch_problem =
                 self.current_offer().problem.filter(|_| self.release > self.monitor.version());
-            let problems = [state_problem, switch_problem, self.clock_problem(), backups.problem()];
+            let problems = [
+                state_problem,
+                switch_problem,
+                self.clock_problem(),
+                backups.problem(),
+                self.alarm_problem(),
+            ];
             let mut problems: Vec<_> = problems.into_iter().flatten().collect();
             problems.extend(self.monitor.problems.list());
             problems.extend(self.member_problems.list());

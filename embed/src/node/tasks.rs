@@ -24,6 +24,8 @@ pub(super) const EARLY_TASKS: &[Task] = &[
     ("votes on failed steps", |node| once_caught_up(node, node.vote_forever())),
     ("gives verdicts", |node| once_caught_up(node, node.lead_verdicts())),
     ("watches failed steps", |node| once_caught_up(node, node.watch_failures())),
+    ("watches the disk", |node| Box::pin(node.watch_space())),
+    ("reports a full disk", |node| run_if(node.kind.is_typed(), once_caught_up(node, node.report_space()))),
 ];
 
 /// These run from the end of the start.
@@ -43,6 +45,8 @@ pub(super) const TASKS: &[Task] = &[
         run_if(envelopes.uses_context, envelopes.keep_surveying(node.policy.tick))
     }),
     ("forgets failed steps", |node| Box::pin(node.forget_the_past())),
+    ("shrinks the log", |node| Box::pin(node.shrink_log())),
+    ("scrubs the tables", |node| Box::pin(node.keep_up_tables())),
 ];
 
 impl NodeShared {

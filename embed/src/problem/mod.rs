@@ -50,6 +50,10 @@ pub enum ProblemKind {
     DroppedTimer,
     /// The node's state is not the [confirmed](crate::App#determinism) one.
     Diverged,
+    /// The tables are damaged, or were repaired within the last ten minutes.
+    Damaged,
+    /// This node's disk is nearly full, or the cluster [refuses growth](crate::Error::NoSpace) because a voter's is.
+    Space,
     /// No majority agrees on a state.
     Disputed,
     /// The state cannot be hashed or serialized, so it is not compared, or there are no snapshots and backups.

@@ -4,7 +4,7 @@ use quorate_core::{Index, LogId, Run, StateMachine};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::{Control, Keep, Replica};
+use super::{Control, Keep, Replica, SpaceReport};
 use crate::{
     confirm::{Cause, Count, Hold, Matched, Report},
     format::{hash::StateHash, markers::CONTROL},
@@ -74,6 +74,13 @@ impl<M: StateMachine> Replica<M> {
     pub(super) fn count_match(&mut self, matched: Matched) {
         if let Some(count) = &mut self.count {
             count.matched(matched);
+        }
+    }
+
+    pub(super) fn count_space(&mut self, SpaceReport { node, is_full }: SpaceReport) {
+        if let Some(count) = &mut self.count {
+            count.full_disks.retain(|other| *other != node);
+            count.full_disks.extend(is_full.then_some(node));
         }
     }
 
@@ -239,7 +246,10 @@ impl<M: StateMachine> Replica<M> {
             standing.is_witness = confirmed.hash.is_none() || (own.is_some() && !is_arbitrary);
             standing.is_inherited = false;
             // Any other replica that has departed must be repaired, even if later commands have hidden the difference.
-            standing.departure.take_if(|it| is_chosen || !(self.checks.enforces || it.cause.is_outcome()));
+            let is_damaged = self.monitor.is_damaged.get();
+            standing
+                .departure
+                .take_if(|it| !is_damaged && (is_chosen || !(self.checks.enforces || it.cause.is_outcome())));
             self.monitor.is_withdrawn.set(standing.departure.is_some());
         });
         if was_withdrawn && !self.is_withdrawn() {
@@ -249,7 +259,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     pub(super) fn depart(&self, index: Index, cause: Cause) {
-        self.monitor.is_withdrawn.set(self.is_withdrawn() || self.checks.enforces || cause.is_outcome());
+        self.monitor.is_withdrawn.set(self.is_withdrawn() || self.checks.enforces || cause.is_binding());
         self.monitor.update_standing(|standing| {
             standing.depart(index.0, !self.monitor.has_caught_up.get(), cause);
         });
@@ -266,6 +276,14 @@ impl<M: StateMachine> Replica<M> {
             warn!(%index, %error, "this release cannot apply an entry, and will fetch the state from a peer");
             self.has_given_up = true;
             self.depart(index, Cause::Hash);
+        }
+    }
+
+    /// Stops maintaining a state that has turned out damaged, in this entry or on another thread.
+    pub(super) fn give_up_if_damaged(&mut self) {
+        if self.monitor.is_damaged.get() && !self.has_given_up {
+            self.has_given_up = true;
+            self.monitor.report_damage();
         }
     }
 

@@ -61,6 +61,17 @@ pub(crate) enum Control {
     Verdict(Verdict),
     #[prost(message, tag = "15")]
     Replies(Replies),
+    #[prost(message, tag = "16")]
+    Space(SpaceReport),
+}
+
+/// Says whether a member's disk is full, apart from its reserve.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct SpaceReport {
+    #[prost(uint64, tag = "1")]
+    pub(crate) node: u64,
+    #[prost(bool, tag = "2")]
+    pub(crate) is_full: bool,
 }
 
 /// Makes a member's state the confirmed one, once it has written a snapshot and reported.
@@ -100,7 +111,7 @@ pub(crate) struct InitialPiece {
 
 #[derive(prost::Message)]
 struct Frame {
-    #[prost(oneof = "Control", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15")]
+    #[prost(oneof = "Control", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16")]
     control: Option<Control>,
 }
 
@@ -212,6 +223,7 @@ impl<M: StateMachine> Replica<M> {
             Some(Control::Vote(vote)) => self.count_vote(vote),
             Some(Control::Verdict(verdict)) => self.apply_verdict(entry.id, &verdict),
             Some(Control::Replies(replies)) => self.set_replier(entry.id, replies),
+            Some(Control::Space(report)) => self.count_space(report),
             Some(Control::Recovered(former)) => {
                 info!(%index, former = %ClusterId(former), "the cluster was recovered from a single node");
                 self.has_writes = true;

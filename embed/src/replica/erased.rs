@@ -8,14 +8,17 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{Index, LogId, NodeId, StateMachine};
-use quorate_runtime_tokio::AnyMachine;
+use quorate_runtime_tokio::{AnyMachine, BoxFuture};
 
 use super::{Announcement, Due, Replica};
 use crate::{
     confirm::Step,
     format::{CodecError, Formats, envelope::Envelope},
     problem::catch,
-    state::{Adapter, Kind, Replicate, Switch},
+    state::{
+        Adapter, Kind, Replicate, Switch, Verdict,
+        disk::{Check, Settings},
+    },
 };
 
 /// What a node's tasks read from its [`Replica`].
@@ -42,6 +45,8 @@ pub(crate) trait AnyReplica {
     /// Returns whether any member has announced that a switch needs the operator's word.
     fn is_manual(&self) -> bool;
     fn is_new(&self) -> bool;
+    fn check_release(&self, check: Check, envelope: Option<Envelope>) -> Option<BoxFuture<Verdict>>;
+    fn upkeep(&self, is_space_low: bool) -> Option<BoxFuture<()>>;
 }
 
 /// Finds the replica in the runtime's state machine.
@@ -125,6 +130,14 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
     fn is_new(&self) -> bool {
         Self::is_new(self)
     }
+
+    fn check_release(&self, check: Check, envelope: Option<Envelope>) -> Option<BoxFuture<Verdict>> {
+        Self::check_release(self, check, envelope)
+    }
+
+    fn upkeep(&self, is_space_low: bool) -> Option<BoxFuture<()>> {
+        self.adapter.upkeep(self.machine(), is_space_low)
+    }
 }
 
 /// What a [`Replica`] uses of an [`Adapter`]. It knows the state machine `M`, but not the state in it.
@@ -137,7 +150,9 @@ pub(super) trait AnyAdapter<M>: Debug + Send + Sync + UnwindSafe + RefUnwindSafe
     fn reset_clock(&self, machine: &mut M, entry: LogId, envelope: Envelope);
     fn report_gap(&self, machine: &M);
     fn release_events(&self, machine: &M, undecided: Option<Step>);
-    fn configure(&self, machine: &mut M, formats: Formats, version: u32, confirms: bool);
+    fn configure(&self, machine: &mut M, formats: Formats, settings: Settings);
+    fn check_release(&self, machine: &M, check: Check, switch: Option<Switch>) -> Option<BoxFuture<Verdict>>;
+    fn upkeep(&self, machine: &M, is_space_low: bool) -> Option<BoxFuture<()>>;
     fn export(&self, machine: &M) -> Result<Bytes, CodecError>;
     fn has_arbitrary_hash(&self, machine: &M) -> bool;
 }
@@ -179,8 +194,21 @@ impl<S: Replicate> AnyAdapter<S::Machine> for PhantomData<fn(S)> {
         S::PrivateAdapter::sinks(machine).inspect(|sinks| sinks.0.release(undecided));
     }
 
-    fn configure(&self, machine: &mut S::Machine, formats: Formats, version: u32, confirms: bool) {
-        S::PrivateAdapter::configure(machine, formats, version, confirms);
+    fn configure(&self, machine: &mut S::Machine, formats: Formats, settings: Settings) {
+        S::PrivateAdapter::configure(machine, formats, settings);
+    }
+
+    fn check_release(
+        &self,
+        machine: &S::Machine,
+        check: Check,
+        switch: Option<Switch>,
+    ) -> Option<BoxFuture<Verdict>> {
+        S::PrivateAdapter::check_release(machine, check, switch)
+    }
+
+    fn upkeep(&self, machine: &S::Machine, is_space_low: bool) -> Option<BoxFuture<()>> {
+        S::PrivateAdapter::upkeep(machine, is_space_low)
     }
 
     fn export(&self, machine: &S::Machine) -> Result<Bytes, CodecError> {

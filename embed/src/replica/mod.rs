@@ -35,14 +35,14 @@ use crate::{
     },
     members::{Change, Kind, MemberList, MembershipError, RaftMembers, Receipt, Registry, Update},
     problem::catch,
-    state::{Adapter as _, Kind as StateKind, Monitor, Replicate},
+    state::{Adapter as _, Kind as StateKind, Monitor, Replicate, disk::Settings},
 };
 use control::Recorded;
 use erased::AnyAdapter;
 use switching::Releases;
 
 pub(crate) use confirming::Checks;
-pub(crate) use control::{Control, Due, EndHold, InitialPiece, Keep};
+pub(crate) use control::{Control, Due, EndHold, InitialPiece, Keep, SpaceReport};
 pub(crate) use erased::{AnyReplica, DowncastReplica};
 pub(crate) use release::{MAX_APP_VERSION, PROTOCOL, Release};
 pub(crate) use switching::Announcement;
@@ -236,7 +236,9 @@ impl<M: StateMachine> Replica<M> {
         }
 
         let version = self.version();
+        let is_out_of_space = self.count.as_ref().is_some_and(|count| count.full_voters().next().is_some());
         if self.rebuilds_until.is_none() {
+            self.monitor.is_out_of_space.set(is_out_of_space);
             self.monitor.publish(index, version, self.all_run_this_protocol());
             self.monitor.failures.are_allowed.set(self.count.is_some());
             self.monitor.failures.stop_at_panic.set(self.checks.stops_at_panic);
@@ -244,13 +246,14 @@ impl<M: StateMachine> Replica<M> {
             self.publish_count();
         }
 
-        let machine = self.sessions.machine_mut();
-        self.adapter.configure(machine, self.monitor.formats(), version, self.count.is_some());
+        let settings = Settings { version, is_past_gate: self.count.is_some(), is_out_of_space };
+        self.adapter.configure(self.sessions.machine_mut(), self.monitor.formats(), settings);
     }
 
     /// Finishes the entry `id`.
     fn applied_entry(&mut self, id: LogId) {
         self.last = Some(id);
+        self.give_up_if_damaged();
         self.finish_rebuild(id.index);
         if !self.pieces.is_empty() && !self.takes_initial_state() {
             self.pieces = Vec::new();
@@ -263,7 +266,7 @@ impl<M: StateMachine> Replica<M> {
         let is_the_entry = (index, term) == (id.index.0, id.term.0) && self.monitor.is_replaying();
         let differs = || self.whole_hash().is_some_and(|ours| ours != hash);
         if is_the_entry && self.apply_error().is_none() && differs() && !self.has_arbitrary_hash() {
-            let changed = Stopped::StateChanged { index: Some(id.index) };
+            let changed = Stopped::StateChanged { index: Some(id.index), part: None };
             // The hash may be that of a corrupt state. The comparison with the other members then decides.
             let asks_peers = self.checks.adopts && self.members.members.len() > 1;
             if self.checks.enforces && !asks_peers {

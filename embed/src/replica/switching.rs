@@ -1,6 +1,7 @@
 //! What the members' releases offer, and the switch to a new version after the gate (decision 52).
 
 use quorate_core::{Index, LogId, NodeId, StateMachine, Term};
+use quorate_runtime_tokio::BoxFuture;
 
 use super::{Release, Replica, control::EndHold};
 use crate::{
@@ -8,7 +9,7 @@ use crate::{
     error::Stopped,
     format::{envelope::Envelope, names::Application},
     members::MemberList,
-    state::Switch,
+    state::{Switch, Verdict, disk::Check},
 };
 
 /// What a member says about the release that it runs. The tags are part of the log and snapshot formats.
@@ -151,17 +152,31 @@ impl<M: StateMachine> Replica<M> {
     /// Otherwise the time comes from `envelope`.
     pub(super) fn rehearse(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String> {
         let hold = self.current_hold().filter(|hold| !hold.keeps_state);
-        let (entry, envelope) = hold.map_or((self.last.unwrap_or(LogId::ZERO), envelope), position_of);
 
-        let switch = Switch {
+        // During a hold, commands are waiting.
+        self.adapter.rehearse(self.machine(), self.switch_to(version, hold, envelope), hold.is_none())
+    }
+
+    /// Begins a check of this release. Its types are those of the state after its own migration.
+    pub(super) fn check_release(
+        &self,
+        check: Check,
+        envelope: Option<Envelope>,
+    ) -> Option<BoxFuture<Verdict>> {
+        let switch =
+            matches!(check, Check::AllRows).then(|| self.switch_to(self.adapter.version(), None, envelope));
+        self.adapter.check_release(self.machine(), check, switch)
+    }
+
+    fn switch_to(&self, version: u32, hold: Option<&Hold>, envelope: Option<Envelope>) -> Switch {
+        let (entry, envelope) = hold.map_or((self.last.unwrap_or(LogId::ZERO), envelope), position_of);
+        Switch {
             entry,
             envelope,
             versions: self.version() + 1..=version,
             applied_at: entry.index,
             fires_timers: self.count.is_none(),
-        };
-        // During a hold, commands are waiting.
-        self.adapter.rehearse(self.machine(), switch, hold.is_none())
+        }
     }
 
     pub(super) fn end_hold(&mut self, index: Index, EndHold { hold, switch_to }: EndHold) {

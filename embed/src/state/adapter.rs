@@ -12,11 +12,16 @@ use bytes::Bytes;
 use quorate_core::{Index, LogId};
 use quorate_runtime_tokio::BoxFuture;
 
-use super::{Context, Replicate, sinks::Sinks};
+use super::{
+    Context, Replicate,
+    disk::{Check, Settings},
+    sinks::Sinks,
+};
 use crate::{
-    error::{Error, Result},
+    error::{Error, Result, Stopped},
     format::{
         CodecError, Formats,
+        codec::Declined,
         envelope::Envelope,
         names::{Names, Variant},
     },
@@ -35,6 +40,11 @@ pub trait Adapter<S: Replicate> {
     // On the node that a caller uses.
 
     fn required_version(command: &S::Command) -> u32;
+
+    /// Returns whether the command may be proposed while a voter's disk is full.
+    fn frees_space(_command: &S::Command) -> bool {
+        true
+    }
 
     fn encode(command: S::Command, formats: Formats) -> Result<Bytes>;
 
@@ -64,6 +74,9 @@ pub trait Adapter<S: Replicate> {
 
     /// What the steps change.
     type Target;
+
+    /// Announces the encoded command that `apply` gets next.
+    fn begin_step(_target: &mut Self::Target, _command: &[u8], _is_timer: bool) {}
 
     fn apply(
         target: &mut Self::Target,
@@ -95,6 +108,20 @@ pub trait Adapter<S: Replicate> {
         Ok(())
     }
 
+    /// Begins a check of the release on a copy of the state, after `switch` if given. Returns `None` if there is none.
+    fn check_release(
+        _machine: &S::Machine,
+        _check: Check,
+        _switch: Option<Switch>,
+    ) -> Option<BoxFuture<Verdict>> {
+        None
+    }
+
+    /// Returns the next step of the state's background work, or `None` if it never has any.
+    fn upkeep(_machine: &S::Machine, _is_space_low: bool) -> Option<BoxFuture<()>> {
+        None
+    }
+
     fn reset_clock(_machine: &mut S::Machine, _entry: LogId, _envelope: Envelope) {}
 
     /// Returns what connects the machine to its node, unless it is a hand-written one.
@@ -102,8 +129,8 @@ pub trait Adapter<S: Replicate> {
         None
     }
 
-    /// Tells the machine the formats that it may write, the state's version, and whether states are confirmed in the log.
-    fn configure(_machine: &mut S::Machine, _formats: Formats, _version: u32, _confirms: bool) {}
+    /// Tells the machine the formats that it may write, and what the log has established.
+    fn configure(_machine: &mut S::Machine, _formats: Formats, _settings: Settings) {}
 
     /// Returns bytes from which a restore recreates the initial state, or none if every replica starts with the same.
     fn export(_machine: &S::Machine) -> Result<Bytes, CodecError> {
@@ -178,8 +205,18 @@ impl Kind {
 pub enum Failure {
     /// It has changed nothing, and does the same on every replica.
     Refused(String),
-    /// This replica must stop.
+    /// The same, although the release has no fault.
+    Declined(Declined),
+    /// This replica must stop, or fetch a peer's state.
     Fatal(String),
+}
+
+/// The result of [`Adapter::check_release`].
+pub enum Verdict {
+    Passed,
+    Failed(Stopped),
+    /// The state could not be read, or was replaced meanwhile.
+    Interrupted,
 }
 
 /// A read that has begun.

@@ -264,6 +264,14 @@ pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {
         1
     }
 
+    /// Returns whether `command` adds no data, as one that deletes does. While a voter's disk is nearly full, only such
+    /// commands are proposed, and all others fail with [`Error::NoSpace`](crate::Error::NoSpace). Reads and timers go on.
+    /// The default is `false`.
+    fn frees_space(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
     /// Returns the hash by which states are [confirmed](App#determinism), or `None` to accept any state. Like
     /// `apply`, it must not change before a migration.
     ///

@@ -10,7 +10,7 @@ use quorate_core::{Index, LogId};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{adapter::Adapter as _, clock::Clock, replicate::Replicate, timeline::Timeline, timers::TimerId};
-use crate::format::{hash::scramble, write_command};
+use crate::format::{codec::Declined, hash::scramble, write_command};
 
 /// The time, random numbers, timers and events of a [`Service`](super::Service). Every replica gets the same values.
 ///
@@ -23,6 +23,8 @@ pub struct Context<S: Replicate> {
     pub(crate) events: Vec<S::Event>,
     /// Why a command could not be scheduled.
     pub(crate) failure: Option<String>,
+    /// Why the step was undone, although the release has no fault.
+    pub(crate) declined: Option<Declined>,
     index: Index,
     /// The state of a SplitMix64 generator.
     random: u64,
@@ -42,6 +44,27 @@ pub(super) struct Mark {
     counters: (Clock, u64),
 }
 
+/// All that a step can see of its context, so that it can be applied again later. Tables store it.
+#[derive(prost::Message)]
+pub(crate) struct StepContext {
+    #[prost(uint64, tag = "1")]
+    pub(crate) index: u64,
+    #[prost(fixed64, tag = "2")]
+    random: u64,
+    #[prost(uint32, tag = "3")]
+    version: u32,
+    #[prost(message, required, tag = "4")]
+    clock: Clock,
+    #[prost(uint64, tag = "5")]
+    scheduled: u64,
+    /// The due time and the number of each earlier timer that it has cancelled.
+    #[prost(uint64, repeated, tag = "6")]
+    cancelled: Vec<u64>,
+    /// What it has added to the hash of the timers.
+    #[prost(fixed64, tag = "7")]
+    pub(crate) timers_change: u64,
+}
+
 impl<S: Replicate> Context<S> {
     pub(crate) const fn new(timeline: Timeline, entry: LogId, seed: u64, version: u32) -> Self {
         let random = seed ^ scramble(entry.index.0);
@@ -50,6 +73,7 @@ impl<S: Replicate> Context<S> {
             version,
             events: Vec::new(),
             failure: None,
+            declined: None,
             index: entry.index,
             random,
             buffer: Vec::new(),
@@ -73,6 +97,43 @@ impl<S: Replicate> Context<S> {
         }
         self.events.clear();
         self.failure = None;
+    }
+
+    /// Like [`Context::begin`], and begins to record the step's context.
+    pub(crate) fn begin_recorded(&mut self) -> StepContext {
+        self.begin();
+        let (clock, scheduled) = self.timeline.counters();
+        StepContext {
+            index: self.index.0,
+            random: self.random,
+            version: self.version,
+            clock,
+            scheduled,
+            cancelled: Vec::new(),
+            timers_change: self.timeline.hash().wrapping_neg(),
+        }
+    }
+
+    /// Like [`Context::end`], and completes the record.
+    pub(crate) fn end_recorded(&mut self, is_kept: bool, record: &mut StepContext) {
+        let changes = self.undo.iter().flatten();
+        let cancelled = changes.filter(|(id, command)| command.is_some() && id.number < record.scheduled);
+        record.cancelled = cancelled.flat_map(|(id, _)| [id.due, id.number]).collect();
+
+        self.end(is_kept);
+        record.timers_change = record.timers_change.wrapping_add(self.timeline.hash());
+    }
+
+    /// Returns a context in which the recorded step does the same again.
+    pub(crate) fn of_step(record: &StepContext) -> Self {
+        let mut timeline = Timeline::NEW;
+        timeline.reset_counters((record.clock, record.scheduled));
+        for &[due, number] in record.cancelled.as_chunks().0 {
+            timeline.set(TimerId { due, number }, &[]);
+        }
+
+        let context = Self::new(timeline, LogId::ZERO, 0, record.version);
+        Self { index: Index(record.index), random: record.random, ..context }
     }
 
     /// Begins a step that may panic. Its timers are tracked only if the state `undoes` itself, instead of being rebuilt.

@@ -3,12 +3,13 @@
 use std::{
     io::{BufRead, Write},
     marker::PhantomData,
+    sync::Arc,
 };
 
 use quorate_core::{PendingCheckpoint, StateError};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::Context;
+use super::{Context, Flag, disk::Managed};
 
 /// Writes a point-in-time copy of a state, on another thread. See [`Engine::export`].
 pub type Export = Box<dyn Fn(&mut dyn Write) -> Result<(), StateError> + Send>;
@@ -72,6 +73,12 @@ pub trait Engine: Sized + Send + 'static {
         1
     }
 
+    /// See [`App::frees_space`](crate::App::frees_space).
+    fn frees_space(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
     /// Returns the current state, including the changes since the last checkpoint. Commands wait while it is read.
     fn view(&self) -> &Self::View;
 
@@ -125,6 +132,20 @@ pub trait Engine: Sized + Send + 'static {
     #[doc(hidden)]
     fn run_read<R>(view: &Self::View, read: impl FnOnce(&Self::View) -> R) -> Result<R, StateError> {
         Ok(read(view))
+    }
+
+    /// Makes the calls on a detached view fail once the flag is set.
+    #[doc(hidden)]
+    fn cancel_with(_view: &mut Self::View, _is_cancelled: Arc<Flag>) {}
+
+    #[doc(hidden)]
+    fn managed(&self) -> Option<&dyn Managed> {
+        None
+    }
+
+    #[doc(hidden)]
+    fn managed_mut(&mut self) -> Option<&mut dyn Managed> {
+        None
     }
 }
 

@@ -32,11 +32,12 @@ mod stopwatch;
 mod timeline;
 mod timers;
 
-pub(crate) use adapter::{Adapter, Kind, Reading, Switch};
+pub(crate) use adapter::{Adapter, Kind, Reading, Switch, Verdict};
 pub use app::App;
 #[cfg(test)]
 pub(crate) use app::Nothing;
 pub use context::Context;
+pub(crate) use context::StepContext;
 pub use disk::DiskMachine;
 pub use engine::{Damaged, Engine, Export, OnDisk};
 pub use events::{Events, Gap};

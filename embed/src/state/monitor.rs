@@ -16,9 +16,9 @@ use quorate_core::{Frozen, Index, NodeId};
 use quorate_runtime_tokio::InitialState;
 use tokio::sync::{Notify, futures::Notified};
 
-use super::{failures::Failures, stopwatch::Stopwatch};
+use super::{disk::Usage, failures::Failures, stopwatch::Stopwatch};
 use crate::{
-    confirm::Standing,
+    confirm::{Cause, Standing},
     env::RecordedHash,
     error::Stopped,
     format::{Formats, hash::StateHash, names::Variant},
@@ -63,6 +63,14 @@ pub(crate) struct Monitor {
     /// So much is unconfirmed that the log, which cannot be compacted, must not grow further.
     pub(crate) is_full: Flag,
     pub(crate) has_unknown_variants: Flag,
+    /// The tables are damaged, and must be replaced by a peer's.
+    pub(crate) is_damaged: Flag,
+    /// This node's disk is full, apart from a reserve.
+    pub(crate) is_space_low: Flag,
+    /// The log says so of some voter.
+    pub(crate) is_out_of_space: Flag,
+    /// The parts of the tables' [`Usage`].
+    usage: [AtomicU64; 3],
 }
 
 #[derive(Default)]
@@ -85,7 +93,8 @@ impl fmt::Debug for Origin {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Flag(AtomicBool);
+#[allow(unreachable_pub, reason = "`Engine` needs it, but does not export it")]
+pub struct Flag(AtomicBool);
 
 impl Flag {
     pub(crate) fn get(&self) -> bool {
@@ -201,6 +210,24 @@ impl Monitor {
     pub(crate) fn set_unknown_variants(&self, variants: Vec<(Option<NodeId>, Variant)>) {
         self.has_unknown_variants.set(!variants.is_empty());
         *self.unknown_variants.lock().unwrap_or_else(PoisonError::into_inner) = variants;
+    }
+
+    pub(crate) fn usage(&self) -> Usage {
+        let [bytes, needed, reusable] = self.usage.each_ref().map(|part| part.load(Acquire));
+        Usage { bytes, needed, reusable }
+    }
+
+    pub(crate) fn set_usage(&self, Usage { bytes, needed, reusable }: Usage) {
+        self.usage.iter().zip([bytes, needed, reusable]).for_each(|(part, value)| part.store(value, Release));
+    }
+
+    /// Withdraws a damaged state, so that the node replaces it.
+    pub(crate) fn report_damage(&self) {
+        self.update_standing(|standing| {
+            self.is_damaged.set(true);
+            self.is_withdrawn.set(true);
+            standing.depart(standing.confirmed(), false, Cause::Damage);
+        });
     }
 
     /// Keeps the replica from applying further entries. The first reason stands.

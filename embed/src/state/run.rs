@@ -59,7 +59,8 @@ impl<'a, S: Typed> Run<'a, S> {
             self.set_running(Some(self.steps));
 
             let Outcome::Ran(reply) = self.step(&command, Kind::Timer) else { continue };
-            if let Some(failure) = self.after(reply.as_ref()) {
+            let declined = self.cx.declined.take().map(|declined| declined.to_string());
+            if let Some(failure) = self.after(reply.as_ref()).or(declined) {
                 self.drop_successor(&failure);
             }
             survive("dropping a reply", || drop(reply));
@@ -74,6 +75,11 @@ impl<'a, S: Typed> Run<'a, S> {
                 return out.map_or((), |out| codec::write_failed_step(step.index, step.position, out));
             }
         };
+
+        if let Some(declined) = self.cx.declined.take() {
+            self.after(None);
+            return out.map_or((), |out| declined.write(out));
+        }
 
         match (self.after(reply.as_ref()), &reply, out) {
             (None, Some(reply), Some(out)) => write_reply::<S>(reply, out),
@@ -121,6 +127,7 @@ impl<'a, S: Typed> Run<'a, S> {
             return Outcome::Failed(step);
         }
 
+        S::PrivateAdapter::begin_step(self.state, encoded, kind == Kind::Timer);
         let Some(monitor) = self.tolerant() else {
             return Outcome::Ran(match codec::decode(encoded) {
                 Ok(command) => self.apply(command, kind),
@@ -193,6 +200,7 @@ impl<'a, S: Typed> Run<'a, S> {
     fn check<T>(&mut self, result: Result<T, Failure>) -> Option<T> {
         let recorded = result.map_err(|failure| match failure {
             Failure::Refused(why) => self.cx.failure = Some(why),
+            Failure::Declined(declined) => self.cx.declined = Some(declined),
             Failure::Fatal(why) => *self.error = Some(why),
         });
         recorded.ok()

@@ -85,6 +85,12 @@ pub trait Service: Clone + Serialize + DeserializeOwned + Send + 'static {
         1
     }
 
+    /// See [`App::frees_space`].
+    fn frees_space(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
     /// See [`App::state_hash`].
     fn state_hash(&self) -> Option<u64> {
         hash::of(self)
@@ -114,6 +120,10 @@ impl<A: App> Service for A {
 
     fn required_version(command: &<A as App>::Command) -> u32 {
         <A as App>::required_version(command)
+    }
+
+    fn frees_space(command: &<A as App>::Command) -> bool {
+        <A as App>::frees_space(command)
     }
 
     fn state_hash(&self) -> Option<u64> {

@@ -58,6 +58,12 @@
 //! Everything else on [`Node`](crate::Node) and [`Builder`](crate::Builder) works as for a state in memory.
 //! `docs/tables.md` in the repository says when to choose tables, and what they cost.
 //!
+//! | To | See |
+//! | --- | --- |
+//! | Use your own types, times or UUIDs as keys | [`Key`], [`key!`] |
+//! | Find rows by their values | [`Index`] |
+//! | Check a release's types before it serves | [`TableApp::TABLES`] |
+//!
 //! # Failures
 //!
 //! No call on a [`View`] or [`Tx`] returns an error. One that fails unwinds out of the command or read, and the result
@@ -65,72 +71,98 @@
 //!
 //! | Cause | In a command | In a read |
 //! | --- | --- | --- |
-//! | The disk fails, or a checksum is wrong | The node [stops](crate::Stopped::Engine) | The node stops |
-//! | A row does not decode as the table's type | It fails as if it had [panicked](crate::App#panics) | [`Error::Refused`](crate::Error::Refused) |
+//! | A page is damaged | The node fetches a peer's tables, and another node replies | [`Error::Unavailable`](crate::Error::Unavailable) |
+//! | The same without a peer, or the disk fails | The node [stops](crate::Stopped::Engine) | The node stops |
+//! | A [type](#types) or an index does not fit | It fails as if it had [panicked](crate::App#panics) | [`Error::Refused`](crate::Error::Refused) |
 //! | A value would not [decode as itself](crate::App#encoding) | [`Error::Encode`](crate::Error::Encode), and no change | |
+//! | A unique index has the value already | [`Error::Conflict`](crate::Error::Conflict), and no change | |
+//! | A voter's disk is full, and the command writes more rows than it removes | [`Error::NoSpace`](crate::Error::NoSpace), and no change | |
+//! | The caller has dropped the read | | It ends at its next call |
 //!
 //! A timer that writes such a value is dropped and [reported](crate::Status::problems), and a migration is not started.
+//! A full disk refuses neither.
+//!
+//! # Types
+//!
+//! A table records the types of its keys and values, until it is empty again. Each row that is read or replaced must
+//! decode without losing a value. A call that does not fit fails, and its error names the table, the row and the field.
+//!
+//! | A release may | If |
+//! | --- | --- |
+//! | Add a field | It has `#[serde(default)]`, and that is zero, `None`, empty, or an enum's variant without contents |
+//! | Rename a field or a variant | It keeps the stored name, with `#[serde(rename)]` |
+//! | Remove a field | It is zero, `None` or empty in every row |
+//! | Widen a number in a value | |
+//! | Give a key a [type of its own](key!) | That is stored alike |
+//!
+//! An enum field's default is part of the row's hash, so do not add or change it once rows have that field.
 //!
 //! # Upgrades
 //!
-//! The rules for [versions](crate::App#upgrades) apply. A value type can get a field that has `#[serde(default)]`. For
-//! any other change of a key or value type, use a table with a new name. The writes of one command or migration are
-//! held in memory, so move a large table in batches, with a [timer](Context::schedule).
+//! The rules for [versions](crate::App#upgrades) apply: until the switch, a release must write what the previous one
+//! does. A start checks that by applying the last commands again, up to 1,000 of them.
+//!
+//! For any other change of a type, move the rows to a table with a new name. `migrate` may also rewrite the values in
+//! place, with a second [`Table`] of the same name. The writes of one command or migration are held in memory, so move a
+//! large table in batches, with a [timer](Context::schedule).
 
-mod checked;
-mod file;
+// | Module | Job |
+// | --- | --- |
+// | `table`, `index`, `key` | Define tables, and encode their keys |
+// | `view`, `scan`, `tx` | The calls that read and change rows |
+// | `layer`, `merge` | Changes in memory, and their merge with the file |
+// | `row`, `catalog` | Check the types of a row, and of a table |
+// | `declared`, `recent` | Check a release at its start |
+// | `rows`, `pace`, `export` | The engine, its back pressure, and its snapshots |
+// | `store` | The file |
+mod catalog;
+mod declared;
+mod export;
+mod index;
 mod key;
+mod layer;
+mod merge;
 mod pace;
+mod recent;
+mod row;
 mod rows;
 mod scan;
+mod store;
+mod table;
 #[cfg(test)]
 mod tests;
 mod tx;
 mod view;
 
-use std::{convert::Infallible, fmt, marker::PhantomData};
+use std::convert::Infallible;
 
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::state::{Context, OnDisk};
 
+#[doc(inline)]
+pub use crate::__tables_key as key;
+pub use index::Index;
 pub use key::{AsKey, Key, Prefix};
 #[doc(hidden)]
 pub use rows::Rows;
-pub use scan::Scan;
+pub use scan::{Keys, Scan};
+pub(crate) use store::verify_file;
+pub use table::{AnyTable, Table};
 pub use tx::Tx;
 pub use view::View;
 
+/// What [`key!`] expands to. Not a stable interface.
+#[doc(hidden)]
+pub mod __private {
+    pub use super::key::{
+        encoding::{Decode, Encode},
+        parts::Part,
+    };
+}
+
 /// Marks the [`Node`](crate::Node) and the [`Context`] of a [`TableService`] or [`TableApp`].
 pub type Tables<S> = OnDisk<Rows<S>>;
-
-/// The name and the types of a table. It exists from its first row on.
-pub struct Table<K, V> {
-    name: &'static str,
-    types: PhantomData<fn() -> (K, V)>,
-}
-
-impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
-    /// Defines a table. The name is stored with every row, so keep it short, and never change it.
-    #[must_use]
-    pub const fn new(name: &'static str) -> Self {
-        Self { name, types: PhantomData }
-    }
-}
-
-impl<K, V> Clone for Table<K, V> {
-    fn clone(&self) -> Self {
-        *self
-    }
-}
-
-impl<K, V> Copy for Table<K, V> {}
-
-impl<K, V> fmt::Debug for Table<K, V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Table").field(&self.name).finish()
-    }
-}
 
 /// The commands that change a set of tables: a [`TableService`] that needs no time, timers or events.
 pub trait TableApp: 'static {
@@ -143,6 +175,13 @@ pub trait TableApp: 'static {
 
     /// See [`App::VERSION`](crate::App::VERSION).
     const VERSION: u32 = 1;
+
+    /// Declares the tables, as in `&[&USERS, &ORDERS]`, so that a release whose [types](self#types) or indexes do not fit
+    /// the stored rows fails to start with [`Stopped::Incompatible`](crate::Stopped::Incompatible).
+    ///
+    /// A release with a new `VERSION` checks every row, as `migrate` would leave it, while a rollback is still possible.
+    /// Any other start checks 1,000 rows of each table.
+    const TABLES: &'static [&'static dyn AnyTable] = &[];
 
     /// Applies one command. It must be [deterministic](crate::App#determinism). A [panic](crate::App#panics) undoes it.
     ///
@@ -175,6 +214,9 @@ pub trait TableService: Sized + 'static {
 
     /// See [`App::VERSION`](crate::App::VERSION).
     const VERSION: u32 = 1;
+
+    /// See [`TableApp::TABLES`].
+    const TABLES: &'static [&'static dyn AnyTable] = &[];
 
     /// Whether commands carry the time and a seed.
     #[doc(hidden)]
@@ -210,6 +252,7 @@ impl<A: TableApp> TableService for A {
     type Event = Infallible;
 
     const VERSION: u32 = <A as TableApp>::VERSION;
+    const TABLES: &'static [&'static dyn AnyTable] = <A as TableApp>::TABLES;
     const USES_CONTEXT: bool = false;
 
     fn apply(

@@ -1,55 +1,47 @@
 //! [`Rows`]: the [`Engine`] that runs a [`TableService`].
-//!
-//! Its export is [`EXPORT`], and each key and row after its length as 4 little-endian bytes. An empty key and the
-//! state's hash, as 8 little-endian bytes, end it.
 
 use std::{
-    convert::Infallible,
-    fmt,
-    io::{self, BufRead, Read as _, Write},
-    marker::PhantomData,
-    mem,
-    panic::resume_unwind,
-    sync::{Arc, OnceLock},
+    convert::Infallible, fmt, io::BufRead, marker::PhantomData, mem, panic::resume_unwind, sync::Arc,
     thread::sleep,
-    time::{Duration, Instant},
 };
 
 use quorate_core::{PendingCheckpoint, StateError};
 
 use super::{
-    TableService, Tables, Tx, View,
-    file::{FILE, StoredRows, TableFile},
+    TableService, Tables, Tx, View, declared, export,
     pace::Pace,
-    tx::{OVERHEAD, hash_of},
-    view::{Layer, Raw},
+    recent::{self, Recent, Step},
+    store::{Checkpoint, FILE, TableFile},
 };
 use crate::{
     env::StateDir,
-    state::{Context, Damaged, Engine, Export, disk::Rejected},
+    error::Stopped,
+    state::{
+        Context, Engine, Export, Flag,
+        disk::{Check, Managed, Rejected, Settings, Upkeep, Usage},
+    },
 };
-
-const EXPORT: &[u8; 5] = b"QTBL\x01";
-
-/// How much of a snapshot is committed at a time.
-const IMPORT_BYTES: usize = 8 << 20;
 
 /// Between checkpoints, commands are paced only beyond this backlog, which small commands with many writes can reach.
 const UNPACED_BYTES: usize = 12 << 20;
 
-/// The result of a checkpoint: its rows, and how long it took to write.
-type Written = OnceLock<(Arc<StoredRows>, Duration)>;
-
 /// The tables of a [`TableService`].
 pub struct Rows<S> {
     tx: Tx,
-    /// `None` after an import has failed.
+    /// `None` in a scratch copy, and after an import has failed.
     file: Option<Arc<TableFile>>,
-    /// Set once the last checkpoint is durable.
-    written: Arc<Written>,
-    /// The size of its changes, until they are freed.
+    /// How many checkpoints have begun on that file.
+    checkpoints: u64,
+    /// The size of the last one's changes, until they are freed.
     sealed_bytes: usize,
     pace: Pace,
+
+    /// The step that is about to run, and whether it is a timer.
+    command: Vec<u8>,
+    is_timer: bool,
+    recent: Recent,
+    is_out_of_space: bool,
+
     dir: Arc<dyn StateDir>,
     cache_bytes: usize,
     service: PhantomData<fn(S)>,
@@ -57,45 +49,64 @@ pub struct Rows<S> {
 
 impl<S: TableService> Rows<S> {
     pub(crate) fn open(dir: Arc<dyn StateDir>, cache_bytes: usize) -> Result<Self, StateError> {
-        let file = TableFile::open(&*dir, cache_bytes)?;
-        let hash = file.checkpoint()?.map_or(0, |(hash, _)| hash);
-        Ok(Self {
-            tx: Tx::on(file.rows()?, hash),
-            file: Some(Arc::new(file)),
-            written: Arc::default(),
+        let file = TableFile::open(&dir, cache_bytes)?;
+        let mut rows = Self::without_file(Tx::default(), dir, cache_bytes);
+        rows.attach(file);
+        Ok(rows)
+    }
+
+    /// For a node that goes on from a state which its release may not have computed.
+    pub(crate) fn without_recent_steps(mut self) -> Self {
+        self.recent.forget();
+        self
+    }
+
+    fn without_file(tx: Tx, dir: Arc<dyn StateDir>, cache_bytes: usize) -> Self {
+        Self {
+            tx,
+            file: None,
+            checkpoints: 0,
             sealed_bytes: 0,
             pace: Pace::default(),
+            command: Vec::new(),
+            is_timer: false,
+            recent: Recent::default(),
+            is_out_of_space: false,
             dir,
             cache_bytes,
             service: PhantomData,
-        })
+        }
+    }
+
+    fn attach(&mut self, file: TableFile) {
+        let mut view = View::on(file.latest());
+        view.version = self.tx.version;
+        view.declared = Some(S::TABLES);
+
+        self.tx = Tx::over(view, self.tx.rules);
+        self.file = Some(Arc::new(file));
+    }
+
+    #[cfg(test)]
+    pub(super) const fn tx_for_test(&mut self) -> &mut Tx {
+        &mut self.tx
     }
 
     fn file(&self) -> Result<&Arc<TableFile>, StateError> {
         Ok(self.file.as_ref().ok_or("the tables are closed")?)
     }
 
-    /// Frees the changes that have reached the file.
-    fn catch_up(&mut self) {
-        if let Some((stored, took)) = self.written.get() {
-            self.pace.written(mem::take(&mut self.sealed_bytes), *took);
-            self.tx.rebase(stored.clone());
-            self.written = Arc::default();
-        }
-    }
-
-    /// Runs a command, and undoes all its effects unless it returns `Ok`.
+    /// Runs a command, and undoes its writes unless it returns `Ok`.
     fn run<T, E>(
         &mut self,
-        cx: &mut Context<Tables<S>>,
-        command: impl FnOnce(&mut Tx, &mut Context<Tables<S>>) -> Result<T, E>,
+        command: impl FnOnce(&mut Tx) -> Result<T, E>,
     ) -> Result<Result<T, E>, StateError> {
-        self.catch_up();
+        self.tidy();
         let before = self.tx.unsealed_bytes;
-        cx.begin();
-        let result = self.tx.run(|tx| command(tx, cx));
-        cx.end(matches!(result, Ok(Ok(_))));
-        if (self.sealed_bytes > 0 || before > UNPACED_BYTES)
+        let result = self.tx.run(command);
+
+        if self.file.is_some()
+            && (self.sealed_bytes > 0 || before > UNPACED_BYTES)
             && let Some(pause) = self.pace.pause(before, self.tx.unsealed_bytes.saturating_sub(before))
         {
             sleep(pause);
@@ -114,14 +125,29 @@ impl<S: TableService> Engine for Rows<S> {
     const USES_CONTEXT: bool = S::USES_CONTEXT;
 
     fn apply(&mut self, command: S::Command, cx: &mut Context<Tables<S>>) -> Result<Self::Reply, StateError> {
-        let result = self.run(cx, |tx, cx| S::apply(tx, command, cx));
+        // A timer cannot be repeated, so it must not be refused.
+        self.tx.rules.refuses_growth = self.is_out_of_space && !self.is_timer;
+        self.tx.rules.is_migrating = false;
+        self.tx.view.version = Some(cx.version());
 
-        // A row of another type is a bug in the release, and every replica would stop at it.
-        if let Err(error) = &result
-            && matches!(error.downcast_ref(), Some(Rejected::Decode(_)))
-            && cfg!(panic = "unwind")
-        {
-            resume_unwind(Box::new(error.to_string()));
+        let mut context = cx.begin_recorded();
+        let result = self.run(|tx| S::apply(tx, command, cx));
+        cx.end_recorded(matches!(result, Ok(Ok(_))), &mut context);
+
+        match &result {
+            Ok(_) => self.recent.push(Step {
+                command: mem::take(&mut self.command),
+                context,
+                is_past_gate: self.tx.rules.is_past_gate,
+                replaced: mem::take(&mut self.tx.replaced),
+            }),
+            // That is a bug in the release, and another release may succeed.
+            Err(error)
+                if matches!(error.downcast_ref(), Some(Rejected::Misfit(_))) && cfg!(panic = "unwind") =>
+            {
+                resume_unwind(Box::new(error.to_string()));
+            }
+            Err(_) => {}
         }
         result
     }
@@ -132,15 +158,37 @@ impl<S: TableService> Engine for Rows<S> {
     }
 
     fn migrate(&mut self, version: u32, cx: &mut Context<Tables<S>>) -> Result<(), StateError> {
-        let migrate = |tx: &mut Tx, cx: &mut _| {
+        self.tx.rules.refuses_growth = false;
+        self.tx.rules.is_migrating = true;
+        self.recent.forget();
+
+        // `migrate` comes first, so that it can remove the duplicates that a new unique index would refuse.
+        self.tx.view.version = Some(version.saturating_sub(1));
+        cx.begin();
+        let result = self.run(|tx| {
             S::migrate(tx, version, cx);
+
+            tx.view.version = Some(version);
+            let rebuilt = S::TABLES.iter().try_for_each(|table| tx.rebuild_indexes(table.schema()));
+            tx.check(rebuilt);
             Ok::<(), Infallible>(())
-        };
-        self.run(cx, migrate).map(drop)
+        });
+        cx.end(result.is_ok());
+
+        // A migration has no proposer, and cannot be left out.
+        result.map(drop).map_err(|error| match error.downcast_ref() {
+            Some(Rejected::Misfit(_) | Rejected::Declined(_)) => Rejected::Encode(error.to_string()).into(),
+            _ => error,
+        })
     }
 
     fn required_version(command: &S::Command) -> u32 {
         S::required_version(command)
+    }
+
+    /// [`Tx::run`] finds out.
+    fn frees_space(_: &S::Command) -> bool {
+        true
     }
 
     fn view(&self) -> &View {
@@ -152,63 +200,125 @@ impl<S: TableService> Engine for Rows<S> {
     }
 
     fn scratch(&self) -> Option<Self> {
-        Some(Self {
-            tx: self.tx.scratch(),
-            file: None,
-            written: Arc::default(),
-            sealed_bytes: 0,
-            pace: Pace::default(),
-            dir: self.dir.clone(),
-            cache_bytes: 0,
-            service: PhantomData,
-        })
+        Some(Self::without_file(Tx::over(self.tx.copy(), self.tx.rules), self.dir.clone(), 0))
     }
 
     fn run_read<R>(view: &View, read: impl FnOnce(&View) -> R) -> Result<R, StateError> {
         view.guard(read)
     }
 
+    fn cancel_with(view: &mut View, is_cancelled: Arc<Flag>) {
+        view.is_cancelled = Some(is_cancelled);
+    }
+
+    fn managed(&self) -> Option<&dyn Managed> {
+        Some(self)
+    }
+
+    fn managed_mut(&mut self) -> Option<&mut dyn Managed> {
+        Some(self)
+    }
+
     fn state_hash(&self) -> u64 {
-        self.tx.hash
+        self.tx.summary.hash
     }
 
     fn checkpoint(&mut self, data: Vec<u8>) -> Result<PendingCheckpoint, StateError> {
-        self.catch_up();
-        let (file, written) = (self.file()?.clone(), self.written.clone());
+        self.tidy();
+        let file = self.file()?.clone();
+
+        self.checkpoints += 1;
         self.sealed_bytes = self.tx.unsealed_bytes;
-        let (layers, hash) = (self.tx.seal(), self.tx.hash);
-        Ok(Box::new(move || {
-            let began = Instant::now();
-            file.commit(&layers, hash, &data)?;
-            let _first = file.rows()?.map(|rows| written.set((rows, began.elapsed())));
-            Ok(())
-        }))
+        let checkpoint = Checkpoint {
+            number: self.checkpoints,
+            layers: self.tx.seal(),
+            summary: self.tx.summary.clone(),
+            recent: self.recent.take(),
+            data,
+            may_use_runs: self.tx.rules.is_past_gate,
+        };
+        Ok(Box::new(move || file.commit(checkpoint)))
     }
 
     fn checkpoint_data(&self) -> Result<Option<Vec<u8>>, StateError> {
-        Ok(self.file()?.checkpoint()?.map(|(_, data)| data))
+        self.file()?.checkpoint_data()
     }
 
     fn export(&self) -> Result<Export, StateError> {
         let view = self.tx.copy();
-        Ok(Box::new(move |out| view.guard(|view| export(view, out))?))
+        let with_types = self.tx.rules.is_past_gate;
+        Ok(Box::new(move |out| export::export(&view, with_types, out)))
     }
 
     fn import(&mut self, from: &mut dyn BufRead) -> Result<(), StateError> {
-        let mut header = [0; EXPORT.len()];
-        if from.read_exact(&mut header).is_err() || header != *EXPORT {
-            return Err(
-                "it holds no tables in a known format; run the release that wrote it, or a later one".into(),
-            );
-        }
+        export::read_header(from)?;
+
         // The old rows go first, so that the disk need not hold both.
-        (self.tx, self.written, self.sealed_bytes, self.file) = Default::default();
+        let mut empty = View::default();
+        empty.version = self.tx.version;
+        *self = Self::without_file(Tx::over(empty, self.tx.rules), self.dir.clone(), self.cache_bytes);
         self.dir.remove(FILE)?;
-        let file = TableFile::open(&*self.dir, self.cache_bytes)?;
-        let hash = import(from, &file)?;
-        self.tx = Tx::on(file.rows()?, hash);
-        self.file = Some(Arc::new(file));
+
+        let file = TableFile::open(&self.dir, self.cache_bytes)?;
+        export::import(from, &file)?;
+        self.attach(file);
         Ok(())
+    }
+}
+
+impl<S: TableService> Managed for Rows<S> {
+    fn configure(&mut self, Settings { version, is_past_gate, is_out_of_space }: Settings) {
+        self.tx.view.version = Some(version);
+        self.tx.rules.is_past_gate = is_past_gate;
+        self.is_out_of_space = is_out_of_space;
+    }
+
+    fn begin_step(&mut self, command: &[u8], is_timer: bool) {
+        command.clone_into(&mut self.command);
+        self.is_timer = is_timer;
+    }
+
+    fn is_tidy(&self) -> bool {
+        self.file.as_ref().zip(self.tx.stored.as_ref()).is_none_or(|(file, stored)| file.is_latest(stored))
+    }
+
+    /// Frees the changes that have reached the file, and the pages that only earlier commits need.
+    fn tidy(&mut self) {
+        let Some(stored) = self.file.as_ref().filter(|_| !self.is_tidy()).map(|file| file.latest()) else {
+            return;
+        };
+
+        let has_sealed = stored.checkpoint == self.checkpoints;
+        if has_sealed {
+            self.pace.written(mem::take(&mut self.sealed_bytes), stored.took);
+        }
+        self.tx.rebase(stored, has_sealed);
+    }
+
+    fn usage(&self) -> Usage {
+        self.tx.stored.as_ref().map(|stored| stored.usage(self.tx.summary.bytes)).unwrap_or_default()
+    }
+
+    fn upkeep(&self, is_space_low: bool) -> Option<Upkeep> {
+        self.file.as_ref().map(|file| file.upkeep(is_space_low))
+    }
+
+    fn declares_tables(&self) -> bool {
+        !S::TABLES.is_empty()
+    }
+
+    fn check(&mut self, check: Check, is_cancelled: Arc<Flag>) -> Result<(), StateError> {
+        self.tx.view.is_cancelled = Some(is_cancelled);
+        let checked = match check {
+            Check::RecentSteps => recent::replay::<S>(&self.tx),
+            Check::SomeRows => declared::check(&self.tx, false),
+            Check::AllRows => declared::check(&self.tx, true),
+        };
+
+        checked.map_err(|error| match error.downcast_ref() {
+            Some(Rejected::Misfit(why)) => Stopped::Incompatible { why: why.clone() }.into(),
+            _ => error,
+        })
     }
 }
 
@@ -216,56 +326,4 @@ impl<S> fmt::Debug for Rows<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Rows").field(&self.dir).finish()
     }
-}
-
-fn export(view: &View, out: &mut dyn Write) -> Result<(), StateError> {
-    out.write_all(EXPORT)?;
-    let mut hash = 0_u64;
-    for (key, row) in view.all() {
-        for part in [&key, &row] {
-            out.write_all(&u32::try_from(part.len())?.to_le_bytes())?;
-            out.write_all(part)?;
-        }
-        hash = hash.wrapping_add(hash_of(Some(&row)));
-    }
-    if hash != view.hash {
-        return Err(Damaged("the rows do not add up to the state's hash".into()).into());
-    }
-    out.write_all(&[0; 4])?;
-    Ok(out.write_all(&hash.to_le_bytes())?)
-}
-
-/// Writes the rows of an export to `file`, and returns their hash.
-fn import(from: &mut dyn BufRead, file: &TableFile) -> Result<u64, StateError> {
-    let (mut rows, mut buffer) = (Vec::new(), Vec::new());
-    let (mut bytes, mut hash) = (0, 0_u64);
-    loop {
-        let key = read_part(from, &mut buffer)?;
-        if key.is_empty() || bytes >= IMPORT_BYTES {
-            file.load(Layer::from_iter(rows.drain(..)))?;
-            bytes = 0;
-        }
-        if key.is_empty() {
-            break;
-        }
-        let row = read_part(from, &mut buffer)?;
-        hash = hash.wrapping_add(hash_of(Some(&row)));
-        bytes += key.len() + row.len() + OVERHEAD;
-        rows.push((key, Some(row)));
-    }
-    let mut expected = [0; 8];
-    from.read_exact(&mut expected)?;
-    if hash.to_le_bytes() == expected { Ok(hash) } else { Err("its rows do not add up to its hash".into()) }
-}
-
-/// Allocates only as much as the input holds, whatever a damaged length says.
-fn read_part(from: &mut dyn BufRead, buffer: &mut Vec<u8>) -> io::Result<Raw> {
-    let mut length = [0; 4];
-    from.read_exact(&mut length)?;
-    let length = u32::from_le_bytes(length);
-    buffer.clear();
-    if from.take(length.into()).read_to_end(buffer)? != length as usize {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    Ok(buffer[..].into())
 }

@@ -1,35 +1,51 @@
-//! [`Scan`]: merges the stored rows of a range with the layers above them.
+//! [`Scan`]: the rows of a range of keys.
 
-use std::{fmt, marker::PhantomData, ops::Bound};
+use std::{fmt, marker::PhantomData};
 
+use quorate_core::StateError;
 use serde::de::DeserializeOwned;
 
 use super::{
-    Key, View,
-    file::failure,
-    key::sealed::Decode,
-    view::{Raw, undecodable},
+    Key, View, index, key,
+    merge::{Direction, Merge},
+    row,
 };
 
-/// The rows of a range, in the order of their keys. It reads them as it goes, from either end.
+/// A scan that passes this many removed rows at once tells its view, so that the next one can skip them.
+const LONG_GAP: usize = 32;
+
+/// The rows of a range, in the order of their keys or of an index. It reads them as it goes, from either end.
 #[must_use = "a scan reads nothing unless it is iterated"]
 pub struct Scan<'a, K, V> {
-    rows: RawScan<'a>,
-    types: PhantomData<fn() -> (K, V)>,
+    keys: Keys<'a, K>,
+    read: row::Read<V>,
 }
 
 impl<'a, K: Key, V: DeserializeOwned> Scan<'a, K, V> {
-    pub(super) const fn new(rows: RawScan<'a>) -> Self {
-        Self { rows, types: PhantomData }
+    /// If `rows` are the entries of an index, `indexed` is the encoded name of its table.
+    pub(super) const fn new(rows: RawScan<'a>, indexed: Option<Vec<u8>>, read: row::Read<V>) -> Self {
+        Self { keys: Keys { rows, indexed, key: PhantomData }, read }
     }
 
-    fn step(&mut self, is_back: bool) -> Option<(K, V)> {
-        let (key, row) = self.rows.step(is_back)?;
-        let mut rest = &key[..];
-        let typed = <(Vec<u8>, K)>::decode(&mut rest).filter(|_| rest.is_empty());
-        let (_table, typed) =
-            self.rows.view.check(typed.ok_or_else(|| undecodable(&key, &"its key differs")))?;
-        Some((typed, self.rows.view.decode(&key, &row)?))
+    /// Returns the keys alone, without decoding any value.
+    pub fn keys(self) -> Keys<'a, K> {
+        self.keys
+    }
+
+    fn step(&mut self, direction: Direction) -> Result<Option<(K, V)>, StateError> {
+        let Keys { rows, indexed, .. } = &mut self.keys;
+        let view = rows.view;
+        let Some((key, row)) = rows.step(direction)? else { return Ok(None) };
+
+        let decode = |key: &[u8], row: &[u8]| {
+            let typed = decode_key(view, key, key::split(key).1)?;
+            Ok(Some((typed, (self.read)(key, row).map_err(|why| view.misfit_row(key, &why))?)))
+        };
+        let Some(table) = indexed else { return decode(key, row) };
+
+        let key = [table, index::target_of(key, row)].concat();
+        let row = view.row(&key)?.ok_or_else(|| view.misfit_row(&key, "it is only in an index"))?;
+        decode(&key, &row)
     }
 }
 
@@ -37,7 +53,7 @@ impl<K: Key, V: DeserializeOwned> Iterator for Scan<'_, K, V> {
     type Item = (K, V);
 
     fn next(&mut self) -> Option<(K, V)> {
-        self.step(false)
+        self.keys.rows.view.check(self.step(Direction::Forward))?
     }
 
     fn last(mut self) -> Option<(K, V)> {
@@ -47,7 +63,7 @@ impl<K: Key, V: DeserializeOwned> Iterator for Scan<'_, K, V> {
 
 impl<K: Key, V: DeserializeOwned> DoubleEndedIterator for Scan<'_, K, V> {
     fn next_back(&mut self) -> Option<(K, V)> {
-        self.step(true)
+        self.keys.rows.view.check(self.step(Direction::Backward))?
     }
 }
 
@@ -57,68 +73,125 @@ impl<K, V> fmt::Debug for Scan<'_, K, V> {
     }
 }
 
+/// The keys of a [`Scan`].
+#[must_use = "a scan reads nothing unless it is iterated"]
+pub struct Keys<'a, K> {
+    rows: RawScan<'a>,
+    indexed: Option<Vec<u8>>,
+    key: PhantomData<fn() -> K>,
+}
+
+impl<K: Key> Keys<'_, K> {
+    fn step(&mut self, direction: Direction) -> Result<Option<K>, StateError> {
+        let view = self.rows.view;
+        let Some((key, row)) = self.rows.step(direction)? else { return Ok(None) };
+
+        let own = if self.indexed.is_some() { index::target_of(key, row) } else { key::split(key).1 };
+        decode_key(view, key, own).map(Some)
+    }
+}
+
+impl<K: Key> Iterator for Keys<'_, K> {
+    type Item = K;
+
+    fn next(&mut self) -> Option<K> {
+        self.rows.view.check(self.step(Direction::Forward))?
+    }
+
+    fn last(mut self) -> Option<K> {
+        self.next_back()
+    }
+}
+
+impl<K: Key> DoubleEndedIterator for Keys<'_, K> {
+    fn next_back(&mut self) -> Option<K> {
+        self.rows.view.check(self.step(Direction::Backward))?
+    }
+}
+
+impl<K> fmt::Debug for Keys<'_, K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Keys").finish_non_exhaustive()
+    }
+}
+
+/// Decodes `own`, which is the end of the stored `key`.
+fn decode_key<K: Key>(view: &View, key: &[u8], own: &[u8]) -> Result<K, StateError> {
+    key::decode(own).ok_or_else(|| view.misfit_row(key, "its key cannot be decoded"))
+}
+
+/// A stored key and its row.
+type Row<'a> = (&'a [u8], &'a [u8]);
+
+/// A scan without types.
 pub(super) struct RawScan<'a> {
     view: &'a View,
     /// The keys that remain are from `start` to just before `end`.
     start: Vec<u8>,
     end: Vec<u8>,
-    stored: Option<redb::Range<'a, &'static [u8], &'static [u8]>>,
-    /// The next stored row at the front and at the back.
-    peeked: [Option<(Raw, Raw)>; 2],
+    /// One for each direction, from its first use on.
+    merges: [Option<Merge<'a>>; 2],
 }
 
 impl<'a> RawScan<'a> {
-    pub(super) fn new(view: &'a View, start: Vec<u8>, end: Vec<u8>) -> Self {
-        let stored = view.stored.as_deref().filter(|_| start < end);
-        let stored = stored.and_then(|rows| view.check(rows.range::<&[u8]>(&*start..&*end).map_err(failure)));
-        Self { view, start, end, stored, peeked: [None, None] }
+    pub(super) const fn new(view: &'a View, start: Vec<u8>, end: Vec<u8>) -> Self {
+        Self { view, start, end, merges: [None, None] }
     }
 
-    fn step(&mut self, is_back: bool) -> Option<(Raw, Raw)> {
-        let (near, far) = (usize::from(is_back), usize::from(!is_back));
-        while self.start < self.end {
-            if self.peeked[near].is_none() {
-                self.peeked[near] = self.read_stored(is_back).or_else(|| self.peeked[far].take());
-            }
-            let mut next = self.peeked[near].as_ref().map(|(key, row)| (key, Some(row)));
-            // Of equal keys, the later layer's wins.
-            for layer in &self.view.layers {
-                let mut rows =
-                    layer.range::<[u8], _>((Bound::Included(&*self.start), Bound::Excluded(&*self.end)));
-                let Some((key, row)) = (if is_back { rows.next_back() } else { rows.next() }) else {
-                    continue;
-                };
-                if next.is_none_or(|(next, _)| if is_back { key >= next } else { key <= next }) {
-                    next = Some((key, row.as_ref()));
-                }
-            }
-            let (key, row) = next.map(|(key, row)| (key.clone(), row.cloned()))?;
-            self.peeked[near].take_if(|(peeked, _)| *peeked == key);
-            if is_back {
-                key[..].clone_into(&mut self.end);
-            } else {
-                key[..].clone_into(&mut self.start);
-                self.start.push(0);
-            }
-            if let Some(row) = row {
-                return Some((key, row));
-            }
+    pub(super) fn of_prefix(view: &'a View, prefix: Vec<u8>) -> Self {
+        let end = key::successor(&prefix);
+        Self::new(view, prefix, end)
+    }
+
+    /// Scans all tables and indexes. No name starts with 0xff.
+    pub(super) fn of_all(view: &'a View) -> Self {
+        Self::new(view, Vec::new(), vec![0xff])
+    }
+
+    pub(super) fn next(&mut self) -> Result<Option<Row<'_>>, StateError> {
+        self.step(Direction::Forward)
+    }
+
+    pub(super) fn step(&mut self, direction: Direction) -> Result<Option<Row<'_>>, StateError> {
+        let Self { view, start, end, merges } = self;
+        if start >= end {
+            return Ok(None);
         }
-        None
-    }
+        view.check_not_cancelled()?;
 
-    fn read_stored(&mut self, is_back: bool) -> Option<(Raw, Raw)> {
-        let stored = self.stored.as_mut()?;
-        let next = if is_back { stored.next_back() } else { stored.next() };
-        let (key, row) = self.view.check(next?.map_err(failure))?;
-        Some((key.value().into(), row.value().into()))
-    }
-}
+        let (near, far) = if direction == Direction::Forward { (start, &*end) } else { (end, &*start) };
+        let merge = match &mut merges[direction as usize] {
+            Some(merge) => merge,
+            unopened => unopened.insert(view.guard_file(|| Merge::new(view.sources(), near, direction))?),
+        };
 
-impl Iterator for RawScan<'_> {
-    type Item = (Raw, Raw);
+        let mut passed = 0;
+        let is_found = view.guard_file(|| {
+            while merge.advance(far)? {
+                if merge.entry().1.is_some() {
+                    return Ok(true);
+                }
+                passed += 1;
+            }
+            Ok(false)
+        })?;
 
-    fn next(&mut self) -> Option<(Raw, Raw)> {
-        self.step(false)
+        let found = is_found.then(|| merge.entry()).and_then(|(key, row)| Some((key, row?)));
+        let gap_from = (passed >= LONG_GAP).then(|| near.clone());
+        found.map_or(&far[..], |(key, _)| key).clone_into(near);
+
+        // The bound lies just before the row, which is on the far side of the gap only when going forward.
+        let after = |key: &[u8]| [key, &[0]].concat();
+        match (gap_from, direction) {
+            (Some(from), Direction::Forward) => view.note_gap(from, near.clone()),
+            (Some(from), Direction::Backward) => {
+                view.note_gap(if is_found { after(near) } else { near.clone() }, from)
+            }
+            (None, _) => {}
+        }
+        if is_found && direction == Direction::Forward {
+            near.push(0);
+        }
+        Ok(found)
     }
 }

@@ -2,47 +2,75 @@
 
 use std::{
     borrow::Borrow,
-    fmt,
-    ops::Deref,
+    fmt, mem,
+    ops::{Deref, RangeBounds},
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
-    sync::Arc,
+    sync::{Arc, PoisonError},
 };
 
 use quorate_core::StateError;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
-    AsKey, Table, View,
-    file::StoredRows,
+    AsKey, Key, Prefix, Table, View,
+    catalog::Describe,
     key,
-    view::{Layer, Raw, describe},
+    layer::{Added, Change, Layer, Raw},
+    recent::Replaced,
+    row,
+    scan::RawScan,
+    store::Stored,
+    table::Schema,
+    view::{self, Bounds},
 };
 use crate::{
-    format::{
-        CodecError,
-        hash::{self, mix_bytes},
-        write_command,
-    },
+    format::{CodecError, codec::Declined, printable, row::RowHasher, write_command},
     state::disk::Rejected,
 };
 
 /// The memory that a change takes besides its key and row.
-pub(super) const OVERHEAD: usize = 96;
+const OVERHEAD: usize = 96;
 
 /// The tables as one command reads and changes them. It has all methods of a [`View`], and sees its own writes.
 ///
-/// To call `apply` in a unit test, pass `&mut Tx::default()`. Those tables are in memory, and undo nothing.
+/// To call `apply` in a unit test, pass `&mut Tx::default()`. Those tables are in memory, and undo nothing. A call that
+/// would [fail](super#failures) the command panics there.
 #[derive(Default)]
 pub struct Tx {
-    view: View,
+    pub(super) view: View,
+    pub(super) rules: Rules,
     /// How many layers a checkpoint has taken. They no longer change.
     sealed: usize,
     /// The memory of the other layers.
     pub(super) unsealed_bytes: usize,
-    /// The rows that the current command has replaced.
-    undo: Vec<(Raw, Option<Raw>)>,
+
+    /// How to undo the current command in the top layer.
+    undo: Vec<Undo>,
+    /// The rows that it has replaced, wherever they were.
+    pub(super) replaced: Replaced,
+    /// How many more rows it has written than removed.
+    growth: i64,
+
     /// Reused for encoding values.
     buffer: Vec<u8>,
+    hasher: RowHasher,
+}
+
+/// What a command's results depend on, besides the rows and the version. All replicas have the same at each entry.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Rules {
+    /// No member can run release 0.1.2 any more.
+    pub(super) is_past_gate: bool,
+    /// A voter's disk is nearly full.
+    pub(super) refuses_growth: bool,
+    /// A migration may give rows another type.
+    pub(super) is_migrating: bool,
+}
+
+enum Undo {
+    Remove(Raw),
+    Insert(Change),
+    Uncover(Added),
 }
 
 impl Tx {
@@ -53,34 +81,218 @@ impl Tx {
         key: impl AsKey<K>,
         value: impl Borrow<V>,
     ) {
-        let (key, value) = (key::encode(table.name, &key), value.borrow());
-        let encoded = write_command(value, &mut self.buffer).map_err(|error| {
-            let (CodecError::Encode(why) | CodecError::Decode(why)) = error else { return error.into() };
-            Rejected::Encode(format!("in the row {}, {why}", describe(&key))).into()
-        });
-        if self.check(encoded).is_some() {
-            // The value is hashed and not its encoding, in which the order of a `HashMap` is arbitrary.
-            let hash = mix_bytes(hash::of(value).unwrap_or_default().wrapping_add(key.len() as u64), &key);
-            let row = [&hash.to_le_bytes()[..], &self.buffer].concat();
-            self.write(key.into(), Some(row.into()));
-        }
+        let key = key::encode(table.schema.name, &key);
+        let row = self.encode_row(&table.schema, &key, value.borrow());
+        let inserted = row.and_then(|row| self.change(&table.schema, &key, Some(row)));
+        self.check(inserted);
     }
 
     /// Removes `key`, and returns whether the table had it.
     pub fn remove<K, V>(&mut self, table: Table<K, V>, key: impl AsKey<K>) -> bool {
-        self.write(key::encode(table.name, &key).into(), None)
+        let removed = self.change(&table.schema, &key::encode(table.schema.name, &key), None);
+        self.check(removed).unwrap_or(false)
     }
 
-    pub(super) fn on(stored: Option<Arc<StoredRows>>, hash: u64) -> Self {
-        let mut tx = Self::default();
-        tx.view.stored = stored;
-        tx.view.hash = hash;
-        tx
+    /// Removes the row with the lowest key, and returns it.
+    pub fn pop_first<K: Key, V: DeserializeOwned>(&mut self, table: Table<K, V>) -> Option<(K, V)> {
+        let first = self.iter(table).next();
+        self.pop(&table.schema, first)
     }
 
-    /// Returns a transaction on the same rows, whose changes this one does not see.
-    pub(super) fn scratch(&self) -> Self {
-        Self { view: self.view.copy(), sealed: self.view.layers.len(), ..Self::default() }
+    /// Removes the row with the highest key, and returns it.
+    pub fn pop_last<K: Key, V: DeserializeOwned>(&mut self, table: Table<K, V>) -> Option<(K, V)> {
+        let last = self.iter(table).next_back();
+        self.pop(&table.schema, last)
+    }
+
+    /// Removes the rows whose keys are in `range`, and returns their number. It reads each row, but needs memory only for
+    /// their entries in indexes.
+    pub fn remove_range<K, V, Q: AsKey<K>>(&mut self, table: Table<K, V>, range: impl RangeBounds<Q>) -> u64 {
+        let removed = self.remove_between(&table.schema, view::bounds(&table.schema.prefix(), &range));
+        self.check(removed).unwrap_or(0)
+    }
+
+    /// Like [`Tx::remove_range`], for the keys that start with `prefix`.
+    pub fn remove_prefix<K, V, P: Prefix<K>>(&mut self, table: Table<K, V>, prefix: P) -> u64 {
+        let start = view::start_of(table.schema.prefix(), &prefix);
+        let removed = self.remove_between(&table.schema, view::starting_with(start));
+        self.check(removed).unwrap_or(0)
+    }
+
+    /// Removes all rows of a table, whatever their types, and returns their number. It reads each row, but needs no memory
+    /// for them. The table can then get other types.
+    pub fn clear<K, V>(&mut self, table: Table<K, V>) -> u64 {
+        let name = table.schema.prefix();
+        let end = key::successor(&name);
+        let removed = self.drop_indexes(&name, &[]).and_then(|()| self.remove_rows(name, end));
+        self.check(removed).unwrap_or(0)
+    }
+
+    fn pop<K: Key, V>(&mut self, table: &Schema, row: Option<(K, V)>) -> Option<(K, V)> {
+        let removed = self.change(table, &key::encode(table.name, &row.as_ref()?.0), None);
+        self.check(removed).and(row)
+    }
+
+    fn encode_row<V: Serialize + DeserializeOwned>(
+        &mut self,
+        table: &Schema,
+        key: &[u8],
+        value: &V,
+    ) -> Result<Raw, StateError> {
+        write_command(value, &mut self.buffer).map_err(|error| unencodable(table, key, error))?;
+
+        // The value is hashed and not its encoding, in which the order of a `HashMap` is arbitrary.
+        let hash = self.hasher.hash(value, &self.buffer, self.rules.is_past_gate);
+        Ok(row::new(key, hash, &self.buffer))
+    }
+
+    // ---- the rows of a table ----
+
+    /// Sets or removes a row, with its entries in indexes. Returns whether the key had one.
+    fn change(&mut self, table: &Schema, key: &[u8], new: Option<Raw>) -> Result<bool, StateError> {
+        let name = key::split(key).0;
+        self.check_table(table, name, self.rules.is_migrating)?;
+        self.check_indexes(table, name)?;
+
+        // A row that this release would misread must not be replaced unnoticed either.
+        let old = self.row(key)?;
+        if let Some(old) = old.as_ref().filter(|_| new.is_some() && !self.rules.is_migrating) {
+            (table.check_row)(key, old).map_err(|why| self.misfit_row(key, &why))?;
+        }
+
+        self.update_indexes(table, key, old.as_deref(), new.as_deref())?;
+        let existed = old.is_some();
+        let is_written = new.is_some();
+        self.put(key.into(), old, new);
+
+        if is_written {
+            self.note_types(name, table.describe);
+        }
+        self.growth += if is_written { 1 } else { -i64::from(existed) };
+        Ok(existed)
+    }
+
+    fn remove_between(&mut self, table: &Schema, (start, end): Bounds) -> Result<u64, StateError> {
+        let name = table.prefix();
+        self.check_table(table, &name, self.rules.is_migrating)?;
+        self.check_indexes(table, &name)?;
+
+        if table.indexes().next().is_some() {
+            // A scan cannot stay open across a write.
+            let mut from = start.clone();
+            while let Some((key, row)) = self.first_row(from, end.clone())? {
+                self.update_indexes(table, &key, Some(&row), None)?;
+                from = [&key[..], &[0]].concat();
+            }
+        }
+        self.remove_rows(start, end)
+    }
+
+    fn first_row(&self, start: Vec<u8>, end: Vec<u8>) -> Result<Option<(Raw, Raw)>, StateError> {
+        Ok(RawScan::new(self, start, end).next()?.map(|(key, row)| (key.into(), row.into())))
+    }
+
+    // ---- rows without types ----
+
+    /// Sets or removes a row, and returns whether the key had one.
+    pub(super) fn write(&mut self, key: Raw, new: Option<Raw>) -> Result<bool, StateError> {
+        let old = self.row(&key)?;
+        let existed = old.is_some();
+        self.put(key, old, new);
+        Ok(existed)
+    }
+
+    /// Replaces the row `old`.
+    pub(super) fn put(&mut self, key: Raw, old: Option<Raw>, new: Option<Raw>) {
+        if old.is_none() && new.is_none() {
+            return;
+        }
+        self.close_gap();
+        self.view.summary.replace(&key, old.as_deref(), new.as_deref());
+        self.replaced.push(|| (key.clone(), old));
+
+        self.unsealed_bytes += memory_of(&key, new.as_ref());
+        let undo = match self.top().rows.insert(key.clone(), new) {
+            Some(earlier) => {
+                self.unsealed_bytes -= memory_of(&key, earlier.as_ref());
+                Undo::Insert((key, earlier))
+            }
+            None => Undo::Remove(key),
+        };
+        self.undo.push(undo);
+    }
+
+    pub(super) fn note_types(&mut self, name: &[u8], describe: Describe) {
+        self.view.summary.note_types(name, describe);
+    }
+
+    /// Removes the rows from `start` to just before `end`, and returns their number.
+    pub(super) fn remove_rows(&mut self, start: Vec<u8>, end: Vec<u8>) -> Result<u64, StateError> {
+        let mut summary = self.view.summary.clone();
+        let mut count = 0;
+
+        let mut rows = RawScan::new(&self.view, start.clone(), end.clone());
+        while let Some((key, row)) = rows.next()? {
+            summary.replace(key, Some(row), None);
+            self.replaced.push(|| (key.into(), Some(row.into())));
+            count += 1;
+        }
+
+        if count > 0 {
+            self.close_gap();
+            self.cover((start, end));
+            self.view.summary = summary;
+            self.growth = self.growth.saturating_sub_unsigned(count);
+        }
+        Ok(count)
+    }
+
+    /// Replaces the removed rows that a scan has passed by one range. Otherwise a loop that removes the first row would
+    /// pass all earlier ones each time. A gap is known to be empty only until the next change.
+    fn close_gap(&mut self) {
+        if let Some(gap) = self.take_gap() {
+            self.cover(gap);
+        }
+    }
+
+    fn take_gap(&mut self) -> Option<Bounds> {
+        self.view.gap.get_mut().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    /// Hides all rows in a range.
+    fn cover(&mut self, (start, end): Bounds) {
+        self.unsealed_bytes += OVERHEAD + start.len() + end.len();
+
+        for (key, row) in self.top().take_rows(&start, &end) {
+            self.unsealed_bytes -= memory_of(&key, row.as_ref());
+            self.undo.push(Undo::Insert((key, row)));
+        }
+        let added = self.top().cleared.add(start.into(), end.into());
+        self.undo.push(Undo::Uncover(added));
+    }
+
+    /// Returns the layer to write to. If a reader shares the top one, another is added, so that nothing large is copied.
+    fn top(&mut self) -> &mut Layer {
+        let layers = &mut self.view.layers;
+        if layers[self.sealed..].last().is_none_or(|top| Arc::strong_count(top) > 1) {
+            // Each layer stays less than half as large as the one below, so there are few.
+            while let [.., below, top] = &mut layers[self.sealed..]
+                && below.rows.len() <= top.rows.len() * 2
+            {
+                Arc::make_mut(below).absorb(top);
+                layers.pop();
+            }
+            layers.push(Arc::default());
+        }
+        let top = layers.len() - 1;
+        Arc::make_mut(&mut layers[top])
+    }
+
+    // ---- commands and checkpoints ----
+
+    /// Begins to change `view`, whose layers stay as they are.
+    pub(super) fn over(view: View, rules: Rules) -> Self {
+        Self { sealed: view.layers.len(), view, rules, ..Self::default() }
     }
 
     /// Runs a command, and undoes its writes unless it returns `Ok`.
@@ -88,18 +300,47 @@ impl Tx {
         &mut self,
         command: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<Result<T, E>, StateError> {
+        let summary = self.view.summary.clone();
+        let unsealed_bytes = self.unsealed_bytes;
+        self.undo.clear();
+        self.replaced = Replaced::default();
+        self.growth = 0;
+
         let caught = catch_unwind(AssertUnwindSafe(|| command(self)));
         // A storage error unwinds too. This lets only the command's own panic through.
-        let result = catch_unwind(AssertUnwindSafe(|| self.outcome(caught)));
+        let mut result = catch_unwind(AssertUnwindSafe(|| self.outcome(caught)));
 
-        if !matches!(result, Ok(Ok(Ok(_)))) {
-            while let Some((key, row)) = self.undo.pop() {
-                let written = self.row(&key);
-                self.replace(&key, written.as_deref(), row);
+        // Rows are counted and not bytes, which differ between releases.
+        if self.rules.refuses_growth && self.growth > 0 && matches!(result, Ok(Ok(Ok(_)))) {
+            result = Ok(Err(Rejected::Declined(Declined::NoSpace).into()));
+        }
+
+        if matches!(result, Ok(Ok(Ok(_)))) {
+            self.close_gap();
+        } else {
+            self.roll_back();
+            self.view.summary = summary;
+            self.unsealed_bytes = unsealed_bytes;
+        }
+
+        // A large command must not keep its memory.
+        self.undo.clear();
+        self.undo.shrink_to(1024);
+        result.unwrap_or_else(|panic| resume_unwind(panic))
+    }
+
+    fn roll_back(&mut self) {
+        self.take_gap();
+        self.replaced = Replaced::default();
+
+        while let Some(undo) = self.undo.pop() {
+            let top = self.top();
+            match undo {
+                Undo::Remove(key) => drop(top.rows.remove(&key)),
+                Undo::Insert((key, row)) => drop(top.rows.insert(key, row)),
+                Undo::Uncover(added) => top.cleared.undo(added),
             }
         }
-        self.undo.clear();
-        result.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
     /// Returns all changes that the file lacks.
@@ -109,53 +350,24 @@ impl Tx {
         self.view.layers.clone()
     }
 
-    /// Replaces the sealed layers with rows that include them.
-    pub(super) fn rebase(&mut self, stored: Arc<StoredRows>) {
+    /// Moves on to a newer commit of the file. If it `has_sealed` layers, they are freed.
+    pub(super) fn rebase(&mut self, stored: Arc<Stored>, has_sealed: bool) {
         self.view.stored = Some(stored);
-        self.view.layers.drain(..std::mem::take(&mut self.sealed));
-    }
-
-    /// Returns whether the key had a row.
-    fn write(&mut self, key: Raw, row: Option<Raw>) -> bool {
-        let old = self.row(&key);
-        let existed = old.is_some();
-        if existed || row.is_some() {
-            self.replace(&key, old.as_deref(), row);
-            self.undo.push((key, old));
+        if has_sealed {
+            self.view.layers.drain(..mem::take(&mut self.sealed));
         }
-        existed
-    }
-
-    fn replace(&mut self, key: &Raw, old: Option<&[u8]>, new: Option<Raw>) {
-        self.view.hash = self.view.hash.wrapping_sub(hash_of(old)).wrapping_add(hash_of(new.as_deref()));
-        let size = |row: &Option<Raw>| OVERHEAD + key.len() + row.as_ref().map_or(0, |row| row.len());
-        self.unsealed_bytes += size(&new);
-        if let Some(replaced) = self.top().insert(key.clone(), new) {
-            self.unsealed_bytes -= size(&replaced);
-        }
-    }
-
-    /// Returns the layer to write to. If a reader shares the top one, another is added, so that nothing large is copied.
-    fn top(&mut self) -> &mut Layer {
-        let layers = &mut self.view.layers;
-        if layers[self.sealed..].last().is_none_or(|top| Arc::strong_count(top) > 1) {
-            // Each layer stays less than half as large as the one below, so there are few.
-            while let [.., below, top] = &mut layers[self.sealed..]
-                && below.len() <= top.len() * 2
-            {
-                Arc::make_mut(below).extend(top.iter().map(|(key, row)| (key.clone(), row.clone())));
-                layers.pop();
-            }
-            layers.push(Arc::default());
-        }
-        let top = layers.len() - 1;
-        Arc::make_mut(&mut layers[top])
     }
 }
 
-/// Returns the hash that is stored with a row, or 0 if there is no row.
-pub(super) fn hash_of(row: Option<&[u8]>) -> u64 {
-    row.and_then(<[u8]>::first_chunk).map_or(0, |hash| u64::from_le_bytes(*hash))
+fn memory_of(key: &[u8], row: Option<&Raw>) -> usize {
+    OVERHEAD + key.len() + row.map_or(0, |row| row.len())
+}
+
+#[cold]
+fn unencodable(table: &Schema, key: &[u8], error: CodecError) -> StateError {
+    let (CodecError::Encode(why) | CodecError::Decode(why)) = error else { return error.into() };
+    let row = printable((table.describe)().describe_row(key));
+    Rejected::Encode(format!("in the row {row}, {why}")).into()
 }
 
 impl Deref for Tx {

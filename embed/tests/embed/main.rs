@@ -9,6 +9,7 @@ mod context;
 mod diary;
 mod divergence;
 mod events;
+mod full_disk;
 mod health;
 mod identity;
 mod leader;

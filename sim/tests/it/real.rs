@@ -111,7 +111,7 @@ fn timers_are_reproducible_and_reach_their_paths() {
 
 #[test]
 fn tables_are_reproducible_and_reach_their_paths() {
-    let counts = ["tables deleted or rolled back", "damaged tables found", Count::Crashes.name()];
+    let counts = ["tables deleted or rolled back", "damaged tables found", "commands refused on a full disk"];
     check_workload("tables", Options::new(0), 11, counts);
 }
 

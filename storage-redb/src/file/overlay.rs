@@ -15,7 +15,7 @@ const PAGE: u64 = 4096;
 /// Lets redb repair a database after an unclean shutdown without modifying the file. Memory holds only what
 /// the repair writes, which is small: headers and the allocator's state.
 #[derive(Debug)]
-pub(crate) struct Overlay {
+pub struct Overlay {
     file: Box<dyn StorageBackend>,
     inner: Mutex<Inner>,
 }
@@ -30,7 +30,11 @@ struct Inner {
 }
 
 impl Overlay {
-    pub(crate) fn new(file: Box<dyn StorageBackend>) -> io::Result<Self> {
+    /// Covers `file`.
+    ///
+    /// # Errors
+    /// If its length cannot be read.
+    pub fn new(file: Box<dyn StorageBackend>) -> io::Result<Self> {
         let len = file.len()?;
         Ok(Self { file, inner: Mutex::new(Inner { len, file_len: len, pages: BTreeMap::new() }) })
     }

@@ -95,6 +95,7 @@ pub(crate) fn run(args: &Args) -> Result {
     let groups: Vec<Group<'_>> = found.groups.iter().map(|group| Group::inspect(&inspector, group)).collect();
     let problem =
         found.problem().map(str::to_owned).or_else(|| groups.iter().find_map(|group| group.problem.clone()));
+    let problem = problem.or_else(|| quorate::backup::verify_state(path).err());
     if *json {
         client::print_json(&store_json(found, &groups, problem.as_deref()))?;
     } else {

@@ -6,5 +6,5 @@ mod recovery;
 mod room;
 mod schedule;
 
-pub use recovery::Recovery;
+pub use recovery::{Recovery, verify_state};
 pub use schedule::{Progress, Schedule};

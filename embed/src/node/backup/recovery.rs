@@ -1,6 +1,9 @@
 //! [`Recovery`]: turns a surviving node into a cluster of its own.
 
-use std::{fmt, path::PathBuf};
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+};
 
 use bytes::Bytes;
 use quorate_core::{
@@ -10,9 +13,15 @@ use quorate_storage_redb::{self as storage, Forced, GroupInspection, Identity, I
 use quorate_transport_quic::ClusterId;
 
 use crate::{
-    env::{Random as _, SystemRandom, backup_file::is_application, state_dir::has_state},
+    env::{
+        Random as _, SystemRandom,
+        backup_file::is_application,
+        state_dir::{DAMAGED, STATE, has_state},
+    },
     error::{Error, Result},
     replica::{Control, is_own_entry},
+    state::Damaged,
+    tables::verify_file,
 };
 
 /// Makes a stopped node the only voter of a new cluster, after a majority of the members is **lost for good**. If they
@@ -78,6 +87,14 @@ impl Recovery {
                 was changed. Use another surviving node, or restore a backup",
             ));
         }
+        if has_state(&dir) {
+            verify_state(&dir).map_err(|problem| {
+                Error::Backup(format!(
+                    "{problem}: nothing was changed. Use another surviving node, or restore a backup"
+                ))
+            })?;
+        }
+
         let is_application = holds_application(&inspector, group).map_err(|error| at(&error))?;
         Ok(Self {
             dir,
@@ -139,6 +156,24 @@ impl Recovery {
         })?;
         forced.into_iter().next().ok_or_else(|| Error::Backup(format!("{dir}: the store had no Raft group")))
     }
+}
+
+/// Reads all of the tables in the data directory `dir`, if it has any, without changing them.
+///
+/// # Errors
+/// What is wrong with them.
+pub fn verify_state(dir: &Path) -> Result<(), String> {
+    let state = dir.join(STATE);
+    if state.join(DAMAGED).exists() {
+        return Err(format!("the node has found the state in {} damaged", state.display()));
+    }
+
+    // The next start deletes an unfinished state.
+    let verified = if has_state(dir) { verify_file(&state) } else { Ok(()) };
+    verified.map_err(|error| {
+        let verdict = if error.is::<Damaged>() { "are damaged" } else { "cannot be read" };
+        format!("the tables in {} {verdict}: {error}", state.display())
+    })
 }
 
 /// Looks at a snapshot, or else at the start of the log, where every node has announced itself.

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use nix::sys::statvfs::statvfs;
 use quorate_core::{Frozen, Sink, StateError};
+
+use crate::env::space::Space;
 
 /// The free space is checked whenever this much has been written.
 const STEP: usize = 1 << 20;
@@ -23,12 +24,7 @@ pub(super) struct LeavingRoom {
 impl LeavingRoom {
     pub(super) fn in_dir(dir: &Path, state: Box<dyn Frozen>) -> Self {
         let dir = dir.to_owned();
-        let free = move || {
-            // Some mounts report no size.
-            let space = statvfs(&dir).ok().filter(|space| space.blocks() > 0)?;
-            u64::try_from(u128::from(space.blocks_available()) * u128::from(space.fragment_size())).ok()
-        };
-        Self { state, free: Box::new(free) }
+        Self { state, free: Box::new(move || Space::of(&dir).map(|space| space.free)) }
     }
 }
 

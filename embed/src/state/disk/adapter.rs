@@ -1,25 +1,24 @@
 //! The [`Adapter`] of an [`Engine`].
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
 use bytes::Bytes;
 use quorate_core::{LogId, StateError};
-use tokio::sync::oneshot;
+use quorate_runtime_tokio::BoxFuture;
 
 use super::{
-    DiskMachine,
+    Check, DiskMachine, Settings,
     dir::{EngineDir, Opened, Rejected},
 };
 use crate::{
     error::{Error, Result},
     format::{
         self, Formats,
+        codec::Declined,
         envelope::Envelope,
         names::{self, Names, Variant},
     },
     state::{
         Context, Engine, OnDisk, Replicate, Typed,
-        adapter::{Adapter, Failure, Kind, Reading, SinksRef, Switch},
+        adapter::{Adapter, Failure, Kind, Reading, SinksRef, Switch, Verdict},
         rehearsal,
         replicate::Sealed,
     },
@@ -50,6 +49,10 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         E::required_version(command)
     }
 
+    fn frees_space(command: &E::Command) -> bool {
+        E::frees_space(command)
+    }
+
     fn encode(command: E::Command, formats: Formats) -> Result<Bytes> {
         format::encode_command(&command, formats).map_err(Error::Encode)
     }
@@ -58,7 +61,11 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         if let Some(refusal) = format::refusal_in(&reply) {
             return Err(Error::Encode(refusal));
         }
-        format::decode(&reply).map_err(|error| Error::Reply(error.to_string()))
+        match Declined::in_reply(&reply) {
+            Some(Declined::Conflict(what)) => Err(Error::Conflict(what)),
+            Some(Declined::NoSpace) => Err(Error::NoSpace),
+            None => format::decode(&reply).map_err(|error| Error::Reply(error.to_string())),
+        }
     }
 
     fn names() -> Names {
@@ -77,25 +84,20 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         machine: &DiskMachine<E>,
         read: impl FnOnce(&E::View) -> R + Send + 'static,
     ) -> Reading<R> {
-        let Opened { engine, dir, .. } = &machine.opened;
-        let Some(view) = engine.detach() else { return Reading::Done(read(engine.view())) };
-
-        let dir = dir.clone();
-        Reading::Running(Box::pin(async move {
-            let permit = dir.readers.clone().acquire_owned().await;
-            let (sender, result) = oneshot::channel();
-            dir.files.clone().spawn(Box::new(move || {
-                let result = run_read::<E, R>(&dir, &view, read);
-                let _cancelled = sender.send(result);
-                drop(permit);
-            }));
-            result
-                .await
-                .unwrap_or_else(|_| Err(Error::Unavailable("the node's runtime was shut down".into())))
-        }))
+        let engine = &machine.opened.engine;
+        match engine.detach() {
+            Some(view) => Reading::Running(machine.read_detached(view, read)),
+            None => Reading::Done(read(engine.view())),
+        }
     }
 
     type Target = Opened<E>;
+
+    fn begin_step(opened: &mut Opened<E>, command: &[u8], is_timer: bool) {
+        if let Some(managed) = opened.engine.managed_mut() {
+            managed.begin_step(command, is_timer);
+        }
+    }
 
     fn apply(
         opened: &mut Opened<E>,
@@ -139,6 +141,18 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         rehearsal::check_timers::<OnDisk<E>>(&machine.executor.timeline, false)
     }
 
+    fn check_release(
+        machine: &DiskMachine<E>,
+        check: Check,
+        switch: Option<Switch>,
+    ) -> Option<BoxFuture<Verdict>> {
+        machine.check_release(check, switch)
+    }
+
+    fn upkeep(machine: &DiskMachine<E>, is_space_low: bool) -> Option<BoxFuture<()>> {
+        machine.upkeep(is_space_low)
+    }
+
     fn reset_clock(machine: &mut DiskMachine<E>, entry: LogId, envelope: Envelope) {
         machine.is_dirty = true;
         machine.executor.reset_clock::<OnDisk<E>>(entry, envelope);
@@ -148,30 +162,18 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         machine.executor.sinks().map(SinksRef)
     }
 
-    fn configure(machine: &mut DiskMachine<E>, _: Formats, version: u32, _: bool) {
-        machine.executor.version = version;
+    fn configure(machine: &mut DiskMachine<E>, _: Formats, settings: Settings) {
+        machine.executor.version = settings.version;
+        if let Some(managed) = machine.opened.engine.managed_mut() {
+            managed.configure(settings);
+        }
     }
-}
-
-fn run_read<E: Engine, R>(
-    dir: &EngineDir,
-    view: &E::View,
-    read: impl FnOnce(&E::View) -> R,
-) -> Result<R, Error> {
-    let result = catch_unwind(AssertUnwindSafe(|| E::run_read(view, read))).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-        Error::Refused(format!("the read panicked: {}", text.unwrap_or("no message")))
-    });
-    result?.map_err(|error| match error.downcast_ref() {
-        Some(Rejected::Closed) => Error::Unavailable(error.to_string()),
-        Some(_) => Error::Refused(error.to_string()),
-        None => dir.fail(&error).into(),
-    })
 }
 
 fn step_failure(dir: &EngineDir, error: &StateError) -> Failure {
     match error.downcast_ref() {
         Some(Rejected::Encode(why)) => Failure::Refused(why.clone()),
+        Some(Rejected::Declined(declined)) => Failure::Declined(declined.clone()),
         _ => Failure::Fatal(dir.fail(error).to_string()),
     }
 }

@@ -15,7 +15,9 @@ use crate::{
         state_dir::{DAMAGED, UNFINISHED},
     },
     error::{Error, Result, Stopped},
-    state::{Damaged, Engine, Monitor, Timeline},
+    format::codec::Declined,
+    problem::{Problem, ProblemKind},
+    state::{Damaged, Engine, Flag, Monitor, Timeline},
 };
 
 /// The data of a checkpoint is this byte, a [`Record`], and the CRC-32C of both as 4 little-endian bytes.
@@ -29,9 +31,11 @@ const READERS: usize = 64;
 pub(crate) enum Rejected {
     #[error("{0}")]
     Encode(String),
-    /// It is no command's result, because another release may be able to decode the row.
+    /// A type does not fit the rows. That is no command's result, because another release may be able to read them.
     #[error("{0}")]
-    Decode(String),
+    Misfit(String),
+    #[error("{0}")]
+    Declined(Declined),
     #[error("the read was interrupted, because the node has stopped or is restoring a snapshot")]
     Closed,
 }
@@ -65,7 +69,9 @@ pub(super) struct EngineDir {
     pub(super) files: Arc<dyn StateDir>,
     pub(super) readers: Arc<Semaphore>,
     owner: Identity,
-    monitor: Arc<Monitor>,
+    pub(super) monitor: Arc<Monitor>,
+    /// Whether the engine can be replaced while it is damaged.
+    is_managed: Flag,
 }
 
 /// An open engine.
@@ -87,7 +93,8 @@ impl<E: Engine> Opened<E> {
             engine: self.engine.scratch()?,
             dir: EngineDir::new(self.dir.files.clone(), None, Arc::default()),
             is_unfinished: false,
-            lock: self.lock.clone(),
+            // A copy that is still being checked must not keep the next start from locking the directory.
+            lock: Arc::new(()),
         })
     }
 }
@@ -116,6 +123,7 @@ impl EngineDir {
             readers: Arc::new(Semaphore::new(READERS)),
             owner: owner.unwrap_or(Identity { cluster: 0, node: NodeId(0) }),
             monitor,
+            is_managed: Flag::default(),
         })
     }
 
@@ -139,6 +147,7 @@ impl EngineDir {
                 self.files.open(UNFINISHED)?;
             }
             let engine = open(&self.files)?;
+            self.is_managed.set(engine.managed().is_some());
             let saved = match engine.checkpoint_data()? {
                 Some(data) => decode(&data, identities)?,
                 None if !is_unfinished => {
@@ -154,8 +163,10 @@ impl EngineDir {
             Err(error) if error.is::<Damaged>() => {
                 self.files.discard(true)?;
                 let dir = self.files.path().display();
+                let kept = self.files.kept_path();
                 warn!(
-                    "{dir} is damaged: {error}. It was moved to {dir}.damaged; delete that once the node runs again"
+                    "{dir} is damaged: {error}. It was moved to {}; delete that once the node runs again",
+                    kept.display()
                 );
             }
             Err(error) => return Err(error),
@@ -185,21 +196,59 @@ impl EngineDir {
         Ok(data)
     }
 
-    /// Stops the node because of `error`, and returns the reason.
-    pub(super) fn fail(&self, error: &StateError) -> Stopped {
+    /// Has the state replaced because of `error`, or else stops the node. Returns the error for a caller.
+    pub(super) fn fail(&self, error: &StateError) -> Error {
         let is_damaged = error.is::<Damaged>();
-        if is_damaged && let Err(error) = self.files.open(DAMAGED) {
-            warn!(%error, "cannot mark the state as damaged");
+        let dir = self.files.path().display().to_string();
+
+        // Without the mark, a restart would go on from a checkpoint that may be missing.
+        let marked = is_damaged.then(|| self.files.open(DAMAGED));
+        match marked {
+            Some(Ok(_)) if self.can_repair() => {
+                if !self.monitor.is_damaged.get() {
+                    error!(
+                        "the state in {dir} is damaged: {error}. It is being replaced by a peer's; check the disk"
+                    );
+                    let what = format!("the state in {dir} was found damaged: {error}");
+                    self.monitor
+                        .problems
+                        .note("repair", Problem::new(ProblemKind::Damaged, what, "Check the disk"));
+                    self.monitor.report_damage();
+                }
+                return Error::Unavailable("this node is repairing its state; use another one".into());
+            }
+            Some(Err(error)) => warn!(%error, "cannot mark the state as damaged"),
+            Some(Ok(_)) | None => {}
         }
-        let reason = Stopped::Engine {
-            dir: self.files.path().display().to_string(),
-            why: error.to_string(),
-            is_damaged,
-        };
+
+        let reason = Stopped::Engine { dir, why: error.to_string(), is_damaged };
         error!("{reason}");
         self.monitor.fail(reason.clone());
         self.monitor.must_stop.notify_one();
-        reason
+        reason.into()
+    }
+
+    /// Handles the damage, if any, that the state has in pages which nothing has needed so far.
+    pub(super) fn note_idle_damage(&self, damage: Option<String>) {
+        let problems = &self.monitor.problems;
+        let Some(damage) = damage else { return problems.clear("idle", ProblemKind::Damaged) };
+        if self.can_repair() {
+            return drop(self.fail(&Damaged(damage).into()));
+        }
+
+        // Stopping would also take away the rows that are intact.
+        let what = format!("the state in {} is damaged: {damage}", self.files.path().display());
+        let advice = "The node stops if it needs those rows. Check the disk, and restore a backup";
+        let problem = Problem::new(ProblemKind::Damaged, what, advice);
+        if !problems.list().contains(&problem) {
+            error!("{problem}");
+        }
+        problems.set("idle", problem);
+    }
+
+    fn can_repair(&self) -> bool {
+        let has_peers = self.monitor.standing().count.as_ref().is_some_and(|count| count.voters.len() > 1);
+        self.is_managed.get() && has_peers
     }
 }
 

@@ -3,7 +3,9 @@
 //! Its snapshot is its [`Timeline`], [`HEADER`], and the engine's export.
 
 mod adapter;
+mod background;
 mod dir;
+mod managed;
 
 use std::{
     fmt,
@@ -22,7 +24,10 @@ use super::{
     timeline::Timeline,
 };
 use crate::{
-    env::{MachineContext, StateDir, state_dir::UNFINISHED},
+    env::{
+        MachineContext, StateDir,
+        state_dir::{DAMAGED, UNFINISHED},
+    },
     error::Error,
     format::{
         markers::ON_DISK,
@@ -32,6 +37,7 @@ use crate::{
 use dir::{EngineDir, Opened, Saved};
 
 pub(crate) use dir::Rejected;
+pub(crate) use managed::{Check, Managed, Settings, Upkeep, Usage};
 
 /// The marker, and the format's version.
 const HEADER: [u8; 2] = [ON_DISK, 1];
@@ -60,7 +66,16 @@ impl<E: Engine> DiskMachine<E> {
         let mut executor = Executor::NEW;
         executor.connect(sinks);
         executor.restore::<OnDisk<E>>(saved.timeline);
-        Self { opened, executor, resumed: (saved.at, saved.wrappers), is_dirty: true }
+
+        let machine = Self { opened, executor, resumed: (saved.at, saved.wrappers), is_dirty: true };
+        machine.publish_usage();
+        machine
+    }
+
+    fn publish_usage(&self) {
+        if let Some(managed) = self.opened.engine.managed() {
+            self.opened.dir.monitor.set_usage(managed.usage());
+        }
     }
 
     /// Opens a machine that belongs to no node.
@@ -89,6 +104,15 @@ impl<E: Engine> DiskMachine<E> {
         self.opened.is_unfinished = true;
         self.is_dirty = true;
         self.opened.engine.import(input)?;
+
+        // A peer's state has taken the place of the damaged one.
+        let EngineDir { files, monitor, .. } = &*self.opened.dir;
+        if files.list()?.iter().any(|name| name == DAMAGED) {
+            files.remove(DAMAGED)?;
+        }
+        monitor.is_damaged.set(false);
+
+        self.publish_usage();
         self.executor.restore::<OnDisk<E>>(timeline);
         Ok(())
     }
@@ -100,7 +124,20 @@ impl<E: Engine> StateMachine for DiskMachine<E> {
 
     fn apply(&mut self, entry: &Entry) -> Bytes {
         self.is_dirty = true;
-        self.executor.execute::<OnDisk<E>>(&mut self.opened, entry, true)
+        let reply = self.executor.execute::<OnDisk<E>>(&mut self.opened, entry, true);
+        self.publish_usage();
+        reply
+    }
+
+    fn is_tidy(&self) -> bool {
+        self.opened.engine.managed().is_none_or(Managed::is_tidy)
+    }
+
+    fn tidy(&mut self) {
+        if let Some(managed) = self.opened.engine.managed_mut() {
+            managed.tidy();
+        }
+        self.publish_usage();
     }
 
     fn apply_error(&self) -> Option<StateError> {
@@ -130,7 +167,11 @@ impl<E: Engine> StateMachine for DiskMachine<E> {
             let _lock = lock;
             let finished = finish()
                 .and_then(|()| if is_unfinished { Ok(dir.files.remove(UNFINISHED)?) } else { Ok(()) });
-            Ok(finished.map_err(|error| dir.fail(&error))?)
+            match finished.map_err(|error| dir.fail(&error)) {
+                // A state that is marked as damaged is never opened again, so its checkpoint does not matter.
+                Ok(()) | Err(Error::Unavailable(_)) => Ok(()),
+                Err(error) => Err(error.into()),
+            }
         })))
     }
 

@@ -14,6 +14,7 @@ use crate::{
     state::{
         Context, Replicate, Service, Typed,
         adapter::{Adapter, Failure, Kind, Reading, SinksRef, Switch},
+        disk::Settings,
         rehearsal,
         replicate::Sealed,
     },
@@ -41,6 +42,10 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
 
     fn required_version(command: &A::Command) -> u32 {
         A::required_version(command)
+    }
+
+    fn frees_space(command: &A::Command) -> bool {
+        A::frees_space(command)
     }
 
     fn encode(command: A::Command, formats: Formats) -> Result<Bytes> {
@@ -122,10 +127,10 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
         machine.executor.sinks().map(SinksRef)
     }
 
-    fn configure(machine: &mut Machine<A>, formats: Formats, version: u32, confirms: bool) {
+    fn configure(machine: &mut Machine<A>, formats: Formats, settings: Settings) {
         machine.snapshots.formats = formats;
-        machine.snapshots.splits_hash = confirms;
-        machine.executor.version = version;
+        machine.snapshots.splits_hash = settings.is_past_gate;
+        machine.executor.version = settings.version;
     }
 
     fn export(machine: &Machine<A>) -> Result<Bytes, CodecError> {

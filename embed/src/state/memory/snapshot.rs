@@ -159,7 +159,7 @@ pub(super) fn restore<A: Service>(
     let differs = stored?
         .is_some_and(|(stored, is_split)| hash_of(&app, is_split).is_some_and(|hash| !hash.matches(stored)));
     if differs && !has_arbitrary_hash(&app) {
-        let changed = Stopped::StateChanged { index: None };
+        let changed = Stopped::StateChanged { index: None, part: None };
         if options.enforce_hash {
             return Err(changed.into());
         }

@@ -2,10 +2,10 @@
 
 use std::{fs, path::Path};
 
-use quorate::{Error, Stopped, backup::Recovery};
+use quorate::{Error, ProblemKind, backup::Recovery, testing::Cluster};
 
-use super::{Command, Journal, append, cluster, count, eager, open, until_compacted};
-use crate::support::{Counter, copy_dir};
+use super::{Journal, ROWS, append, cluster, count, eager, open, until_compacted};
+use crate::support::{Counter, copy_dir, has_problem, until};
 
 /// Flips a bit in every copy of the rows' text.
 fn damage_rows(dir: &Path) {
@@ -45,24 +45,92 @@ async fn an_idle_cluster_replaces_a_state_that_is_missing_outdated_or_truncated(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_damaged_row_stops_the_node_and_reaches_no_caller() {
+async fn a_damaged_row_reaches_no_caller_and_is_repaired_without_a_restart() {
     let mut cluster = cluster(3).await;
     append(cluster.node(0), 50).await;
     for is_read in [true, false] {
         until_compacted(cluster.node(0)).await;
-        // The next command frees the rows that the checkpoint has written.
-        append(cluster.node(0), 0).await;
         cluster.node(0).read(|_| ()).await.unwrap();
         damage_rows(&cluster.dir(0));
+
         let node = cluster.node(0);
         if is_read {
-            assert!(matches!(node.read(count).await, Err(Error::Stopped(Stopped::Engine { .. }))));
-        } else if let Ok(reply) = node.propose(Command::Append(0)).await {
-            assert_eq!(reply, Ok(50), "the leader's reply");
+            assert!(matches!(node.read(count).await, Err(Error::Unavailable(_))));
+        } else {
+            assert_eq!(append(node, 0).await, 50, "the reply of a sound replica");
         }
-        assert!(matches!(node.stopped().await, Stopped::Engine { is_damaged: true, .. }));
+        until(async || has_problem(node, ProblemKind::Damaged).await && node.is_ready().await).await;
+        assert_eq!(node.read(count).await.unwrap(), 50);
+
         cluster.restart([0]).await.unwrap();
         assert_eq!(cluster.node(0).read(count).await.unwrap(), 50);
+        assert!(!cluster.dir(0).join("state.damaged").exists());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn damage_that_nothing_reads_is_repaired_before_the_next_node_has_some() {
+    let start = |builder, _| eager(builder).table_cache_bytes(8 << 20).start_tables::<Journal>();
+    let cluster = Cluster::start_with(3, start).await.unwrap();
+    append(cluster.node(0), 50).await;
+    for position in 0..3 {
+        until_compacted(cluster.node(position)).await;
+    }
+
+    // The last two are damaged at once, so the sound one is no majority.
+    for positions in [&[0][..], &[1, 2]] {
+        positions.iter().for_each(|position| damage_rows(&cluster.dir(*position)));
+        for node in positions.iter().map(|position| cluster.node(*position)) {
+            until(async || node.raft().snapshot_counts().received > 0 && node.is_ready().await).await;
+        }
+    }
+    for position in 0..3 {
+        assert_eq!(cluster.node(position).read(count).await.unwrap(), 50);
+        assert!(!cluster.node(position).status().await.is_diverged);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_without_peers_reports_idle_damage_and_serves_its_other_rows() {
+    let cluster = cluster(1).await;
+    let node = cluster.node(0);
+    append(node, 50).await;
+    until_compacted(node).await;
+
+    damage_rows(&cluster.dir(0));
+    until(async || has_problem(node, ProblemKind::Damaged).await).await;
+    assert_eq!(node.read(|view| view.len(ROWS)).await.unwrap(), 50);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_state_that_is_a_link_stays_on_its_volume() {
+    let mut cluster = cluster(3).await;
+    let volume = tempfile::tempdir().unwrap();
+    let state = cluster.dir(0).join("state");
+    let target = volume.path().join("tables of node 0");
+    append(cluster.node(0), 3).await;
+    cluster.stop(0).await;
+
+    copy_dir(&state, &target);
+    fs::remove_dir_all(&state).unwrap();
+    std::os::unix::fs::symlink(volume.path().join("unmounted"), &state).unwrap();
+    let error = cluster.restart([0]).await.unwrap_err().to_string();
+    assert!(error.contains("unmounted, which does not exist"), "{error}");
+
+    fs::remove_file(&state).unwrap();
+    std::os::unix::fs::symlink(&target, &state).unwrap();
+    let mishaps: [&dyn Fn(); 2] = [&|| fs::write(target.join("tables"), [7; 16 << 10]).unwrap(), &|| {
+        fs::remove_file(state.with_file_name("quorate.store")).unwrap();
+    }];
+    for (kept, mishap) in (1..).zip(mishaps) {
+        mishap();
+        cluster.restart([0]).await.unwrap();
+        assert_eq!(cluster.node(0).read(count).await.unwrap(), 3);
+        cluster.stop(0).await;
+
+        let with_tables =
+            fs::read_dir(&target).unwrap().filter(|it| it.as_ref().unwrap().path().join("tables").exists());
+        assert_eq!((state.is_symlink(), with_tables.count()), (true, kept));
     }
 }
 
@@ -172,6 +240,11 @@ async fn a_survivor_is_recovered_only_with_its_state() {
     fs::remove_dir_all(cluster.dir(1).join("state")).unwrap();
     let error = Recovery::inspect(cluster.dir(1)).unwrap_err().to_string();
     assert!(error.contains("state on disk is missing"), "{error}");
+
+    damage_rows(&cluster.dir(2));
+    let error = Recovery::inspect(cluster.dir(2)).unwrap_err().to_string();
+    assert!(error.contains("are damaged"), "{error}");
+
     Recovery::inspect(cluster.dir(0)).unwrap().force_single().unwrap();
     tokio::time::resume();
     assert_eq!(append(&open(&cluster.dir(0)).await.unwrap(), 1).await, 4);

@@ -1,7 +1,9 @@
-//! Tables: commands, reads and upgrades here, and lost or misplaced files in `files`.
+//! Tables: commands, reads and upgrades here, and further subjects in the modules.
 
 mod example;
 mod files;
+mod indexes;
+mod types;
 
 use std::{path::Path, sync::mpsc, time::Duration};
 
@@ -142,12 +144,12 @@ async fn a_value_of_the_wrong_type_fails_only_its_own_call() {
     let error = node.propose(Command::Lossy).await.unwrap_err();
     assert!(matches!(&error, Error::Encode(why) if why.to_string().contains("lossy[")), "{error}");
     let error = node.propose(Command::Misread).await.unwrap_err();
-    assert!(matches!(&error, Error::Panicked { why, .. } if why.contains("rows[")), "{error}");
+    assert!(matches!(&error, Error::Panicked { why, .. } if why.contains("table `rows`")), "{error}");
     for result in [
         node.read(|view| view.get(Table::<u64, bool>::new("rows"), 1).is_some()).await,
         node.read(|view| view.iter(Table::<u8, String>::new("rows")).next().is_some()).await,
     ] {
-        assert!(matches!(&result, Err(Error::Refused(why)) if why.contains("rows[")), "{result:?}");
+        assert!(matches!(&result, Err(Error::Refused(why)) if why.contains("table `rows`")), "{result:?}");
     }
     assert!(
         matches!(node.read(|_| panic!("oops")).await, Err::<(), _>(Error::Refused(why)) if why.contains("oops"))
@@ -173,6 +175,30 @@ async fn a_long_scan_sees_one_state_and_holds_up_no_write() {
         resume.send(()).unwrap();
     };
     assert_eq!(tokio::join!(scan, writes).0.unwrap(), Ok(9));
+}
+
+#[tokio::test]
+async fn a_scan_ends_once_its_caller_has_gone() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = open::<Journal>(dir.path()).await.unwrap();
+    append(&node, 10).await;
+
+    let (began, has_begun) = oneshot::channel();
+    let (resume, paused) = mpsc::channel();
+    let (row_sender, mut rows) = tokio::sync::mpsc::unbounded_channel();
+    let scan = node.read(move |view| {
+        began.send(()).unwrap();
+        paused.recv_timeout(Duration::from_secs(60)).unwrap();
+        view.iter(ROWS).for_each(|row| row_sender.send(row).unwrap());
+    });
+    tokio::select! {
+        _ = scan => unreachable!(),
+        _ = has_begun => {}
+    }
+
+    resume.send(()).unwrap();
+    assert_eq!(within(rows.recv()).await, None);
+    assert_eq!(node.read(count).await.unwrap(), 10);
 }
 
 #[tokio::test(start_paused = true)]
@@ -282,6 +308,31 @@ async fn upgrades_migrate_once_and_a_forgotten_version_changes_nothing() {
 }
 
 #[tokio::test]
+async fn a_forgotten_version_is_found_although_no_log_is_replayed() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = open::<Journal>(dir.path()).await.unwrap();
+    for command in [Command::Later, Command::Append(1), Command::Later, Command::Refuse(vec![Command::Later])]
+    {
+        let _refused = node.propose(command).await.unwrap();
+    }
+    until_compacted(&node).await;
+    node.shutdown().await;
+
+    for _ in 0..2 {
+        let error = open::<Journal<1, 2>>(dir.path()).await.unwrap_err();
+        assert!(matches!(error, Error::Stopped(Stopped::StateChanged { .. })), "{error}");
+        assert!(error.to_string().contains("the row rows[1] differs"), "{error}");
+
+        open::<Journal>(dir.path()).await.unwrap().shutdown().await;
+    }
+
+    // The operator accepts the change, and no later start objects to it.
+    let adopt = eager(quorate::builder(dir.path())).adopt_confirmed_state(true);
+    within(adopt.start_tables::<Journal<1, 2>>()).await.unwrap().shutdown().await;
+    open::<Journal<1, 2>>(dir.path()).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_migration_that_fails_leaves_no_row_and_the_old_version() {
     let dir = tempfile::tempdir().unwrap();
     let node = open::<Journal>(dir.path()).await.unwrap();
@@ -302,13 +353,14 @@ async fn tables_that_a_bad_release_has_changed_are_repaired_after_its_rollback()
     let start =
         async |position| within(eager(site.builder(position)).start_tables::<Journal>()).await.unwrap();
     let nodes = <[_; 3]>::from(tokio::join!(start(0), start(1), start(2)));
-    append(&nodes[0], 1).await;
+
+    // So far, both releases have done the same.
     until_compacted(&nodes[2]).await;
     nodes[2].shutdown().await;
 
     // It repairs itself once, and then stops.
     let bad = within(eager(site.builder(2)).start_tables::<Journal<1, 2>>()).await.unwrap();
-    let mut rows = 1;
+    let mut rows = 0;
     until(async || {
         rows = append(&nodes[0], 1).await;
         bad.status().await.role == quorate::Role::Stopped

@@ -2,7 +2,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use quorate::{Builder, Error, Stopped, cluster::environment::Environment};
+use quorate::{
+    Builder, Error, Stopped,
+    cluster::environment::{Environment, Space},
+};
 use quorate_runtime_tokio::{BoxFuture, StopReason};
 use quorate_storage_memory::conformance::Disk;
 use tokio::time::timeout;
@@ -16,7 +19,7 @@ use super::{
     logs::SLOT,
     node::AnyNode,
     operator,
-    plan::Plan,
+    plan::{Plan, Trouble},
     port::{Port, Ports},
     releases::Release,
     restore::Restore,
@@ -80,6 +83,8 @@ pub(super) struct HostState {
     pub(super) mishap: Option<Mishap>,
     /// Whether a bit of its tables was flipped.
     pub(super) may_be_damaged: bool,
+    /// Whether its disk has only the reserve left.
+    pub(super) is_disk_full: bool,
     /// Whether its state was corrupted since the last wipe.
     pub(super) may_have_diverged: bool,
     /// The node, once its start has returned.
@@ -377,6 +382,10 @@ impl World {
             .table_cache_bytes(self.plan.table_cache)
             .config(|config| config.snapshots = self.plan.snapshots.clone())
             .hooks(|hooks| {
+                if self.plan.troubles.contains(&Trouble::FillDisks) {
+                    let world = self.clone();
+                    hooks.measure_space(move || world.space_of(slot));
+                }
                 hooks.environment = Some(Environment {
                     network: Some(Arc::new(port)),
                     disk: dir.clone(),
@@ -384,6 +393,11 @@ impl World {
                     clock: dir,
                 });
             })
+    }
+
+    fn space_of(&self, slot: usize) -> Space {
+        let is_full = self.hosts.get(slot).is_some_and(|host| lock(&host.state).is_disk_full);
+        Space { free: if is_full { 100 << 20 } else { 1 << 39 }, capacity: 1 << 40 }
     }
 
     /// Checks that an injected fault explains why a node has stopped.

@@ -56,6 +56,16 @@ async fn cause(world: Arc<World>, trouble: Trouble, slot: usize) {
                 host.server.drive.rot("/tables");
             }
         }
+        Trouble::FillDisks => {
+            let count = 1 + rng.index(world.hosts.len());
+            let full = rng.sample(world.hosts.len(), count);
+            let set =
+                |is_full| full.iter().for_each(|slot| lock(&world.hosts[*slot].state).is_disk_full = is_full);
+
+            set(true);
+            run.during_faults(rng.below(6_000_000)).await;
+            set(false);
+        }
         Trouble::WipeAll => {
             for slot in rng.sample(world.hosts.len(), world.hosts.len()) {
                 if run.during_faults(rng.magnitude(1_000, 1_000_000)).await {

@@ -100,6 +100,8 @@ pub(super) enum Trouble {
     OldTables,
     /// Flips a bit in the tables' file.
     RotTables,
+    /// Leaves only the reserve on the disks of some hosts, for a while.
+    FillDisks,
     /// Stops every host for a while. When they start again, they may be too busy to answer calls in time.
     Blackout,
 }
@@ -317,6 +319,10 @@ impl Plan {
                 Trouble::RotTables,
                 Trouble::OldCopy,
             ]);
+        }
+        if loses && rng.chance(0.4) {
+            self.trouble_interval = 3_000_000;
+            self.troubles.push(Trouble::FillDisks);
         }
         self
     }

@@ -13,6 +13,9 @@ use crate::real::env::lock;
 /// The disk has no directories, so the names of the state's files start with this.
 const PREFIX: &str = "state/";
 
+/// The node creates this file when it finds its state damaged.
+const DAMAGED: &str = "quorate.damaged";
+
 /// Returns a copy of `disk` with the state of `other`.
 pub(super) fn with_state_of(disk: &Disk, other: &Disk) -> io::Result<Disk> {
     let state =
@@ -26,6 +29,21 @@ pub(super) fn with_state_of(disk: &Disk, other: &Disk) -> io::Result<Disk> {
         mixed.create(&name)?.write_at(0, &bytes)?;
     }
     Ok(mixed)
+}
+
+impl DataDir {
+    fn note_damage(&self) {
+        let slot = self.server.slot;
+        if !self.process.is_alive() {
+            return;
+        }
+
+        self.world.run.add_named(STATES_DAMAGED, 1);
+        if !lock(&self.world.hosts[slot].state).may_be_damaged {
+            let what = format!("slot {slot} finds its tables damaged, though only a crash has hit them");
+            self.world.run.fail("tables", what);
+        }
+    }
 }
 
 impl StateDir for DataDir {
@@ -47,7 +65,12 @@ impl StateDir for DataDir {
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
-        let (mount, name) = (self.mount(), format!("{PREFIX}{name}"));
+        if name == DAMAGED {
+            self.note_damage();
+        }
+
+        let mount = self.mount();
+        let name = format!("{PREFIX}{name}");
         let file = mount.open(&name)?.map_or_else(|| mount.create(&name), Ok)?;
         mount.sync().map(|()| file)
     }
@@ -58,20 +81,18 @@ impl StateDir for DataDir {
     }
 
     fn discard(&self, keep: bool) -> io::Result<()> {
-        let (run, slot) = (&self.world.run, self.server.slot);
-        if keep && self.process.is_alive() {
-            run.add_named(STATES_DAMAGED, 1);
-            if !lock(&self.world.hosts[slot].state).may_be_damaged {
-                run.fail(
-                    "tables",
-                    format!("slot {slot} finds its tables damaged, though only a crash has hit them"),
-                );
-            }
+        if keep {
+            self.note_damage();
         }
+
         // A real directory is renamed in one step. Here the node's own marks go last.
         let mut names = self.list()?;
         names.sort_by_key(|name| name.starts_with("quorate."));
         names.iter().try_for_each(|name| self.remove(name))
+    }
+
+    fn is_simulated(&self) -> bool {
+        true
     }
 
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) {

@@ -218,6 +218,7 @@ const fn is_caused_by_faults(error: &Error) -> bool {
             | Error::Unknown(_)
             | Error::Stopped(_)
             | Error::Deposed
+            | Error::NoSpace
             | Error::NeedsVersion { .. }
     )
 }

@@ -7,9 +7,9 @@ use std::{
 };
 
 use quorate::{
-    Node,
+    Error, Node,
     service::Context,
-    tables::{Table, TableService, Tables, Tx, View},
+    tables::{AnyTable, Index, Table, TableService, Tables, Tx, View},
 };
 use serde::{Deserialize, Serialize};
 
@@ -26,9 +26,14 @@ use crate::{
 /// How often each deposit was applied.
 const DEPOSITS: Table<u64, u8> = Table::new("deposits");
 /// Filler for the deposits whose timers have yet to fire, so that the file has several pages.
-const PENDING: Table<u64, String> = Table::new("pending");
+const PENDING: Table<u64, String> = Table::new("pending").indexed_by(&BY_LENGTH);
+const BY_LENGTH: Index<u64, String> = Index::new("length", |filler| filler.len() as u64);
+/// The last deposits, numbered in order.
+const HISTORY: Table<u64, u64> = Table::new("history");
 /// What must never happen.
 const FAULTS: Table<String, ()> = Table::new("faults");
+
+const REFUSED_FOR_SPACE: &str = "commands refused on a full disk";
 
 struct Ledger;
 
@@ -40,6 +45,8 @@ enum Command {
         is_refused: bool,
     },
     Settle(u64),
+    /// Keeps only this many rows of the history.
+    Trim(u64),
 }
 
 impl TableService for Ledger {
@@ -47,12 +54,14 @@ impl TableService for Ledger {
     type Reply = ();
     type Error = ();
     type Event = ();
+    const TABLES: &'static [&'static dyn AnyTable] = &[&DEPOSITS, &PENDING, &HISTORY, &FAULTS];
 
     fn apply(tx: &mut Tx, command: Command, cx: &mut Context<Tables<Self>>) -> Result<(), ()> {
         match command {
             Command::Deposit { id, is_refused } => {
                 tx.insert(DEPOSITS, id, tx.get(DEPOSITS, id).unwrap_or(0) + 1);
                 tx.insert(PENDING, id, "x".repeat(cx.random() as usize % 1500));
+                tx.insert(HISTORY, last_in_history(tx) + 1, id);
                 cx.schedule(Duration::from_millis(id % 3000), Command::Settle(id));
                 if is_refused {
                     tx.insert(FAULTS, "a refused command has changed a row", ());
@@ -61,6 +70,7 @@ impl TableService for Ledger {
             }
             Command::Settle(id) if tx.remove(PENDING, id) => {}
             Command::Settle(_) => tx.insert(FAULTS, "a timer has fired twice, or for a refused command", ()),
+            Command::Trim(kept) => _ = tx.remove_range(HISTORY, ..=last_in_history(tx).saturating_sub(kept)),
         }
         Ok(())
     }
@@ -70,7 +80,7 @@ impl TableService for Ledger {
 type Known = Arc<Mutex<BTreeSet<u64>>>;
 
 pub(in crate::real) fn ledger(run: &Arc<Run>) -> Application {
-    for name in [STATES_LOST, STATES_DAMAGED] {
+    for name in [STATES_LOST, STATES_DAMAGED, REFUSED_FOR_SPACE] {
         run.add_named(name, 0);
     }
     let (known, run) = (Known::default(), run.clone());
@@ -79,10 +89,22 @@ pub(in crate::real) fn ledger(run: &Arc<Run>) -> Application {
         .tables::<Ledger>()
         .invariant("no deposit is applied twice", |view| view.iter(DEPOSITS).all(|(_, count)| count == 1))
         .invariant("refusals and timers leave no fault", |view| view.iter(FAULTS).next().is_none())
+        .invariant("the history has no gap", |view| {
+            let last = last_in_history(view);
+            last == view.len(DEPOSITS) && view.iter(HISTORY).keys().eq(last + 1 - view.len(HISTORY)..=last)
+        })
+        .invariant("the index has every row", |view| {
+            let indexed: BTreeSet<u64> = view.find_range(PENDING, BY_LENGTH, 0..).keys().collect();
+            view.iter(PENDING).keys().eq(indexed)
+        })
         .eventually("every timer fires", |view| view.iter(PENDING).next().is_none())
         .eventually("no deposit is lost", move |view| deposits(view).is_superset(&lock(&in_the_end)))
         .client(move |node, rng| client(node, rng, known.clone(), run.clone()));
     builder.application().expect("the builder is used correctly")
+}
+
+fn last_in_history(view: &View) -> u64 {
+    view.iter(HISTORY).keys().next_back().unwrap_or(0)
 }
 
 fn deposits(view: &View) -> BTreeSet<u64> {
@@ -109,7 +131,21 @@ async fn client(
         sleep(rng.below(8_000_000)).await;
     }
     let (id, is_refused) = (rng.bits(), rng.chance(0.2));
-    let reply = node.propose(Command::Deposit { id, is_refused }).await?;
+    let reply = node.propose(Command::Deposit { id, is_refused }).await;
+    let is_out_of_space = matches!(reply, Err(Error::NoSpace));
+    if is_out_of_space {
+        run.add_named(REFUSED_FOR_SPACE, 1);
+        assert!(
+            !node.read(move |view| view.contains_key(DEPOSITS, id)).await?,
+            "a refused deposit is stored"
+        );
+    }
+    if is_out_of_space || rng.chance(0.1) {
+        let trimmed = node.propose(Command::Trim(1 + rng.below(20))).await;
+        assert!(!matches!(trimmed, Err(Error::NoSpace)), "a full disk refuses a removal");
+    }
+
+    let reply = reply?;
     assert_eq!(reply.is_err(), is_refused);
     lock(&known).extend(reply.map(|()| id));
 

@@ -4,24 +4,33 @@
 //! syncs before it changes its header, so a crash cannot separate such a page from its checksum. The header is
 //! overwritten in place, which a failed write can interrupt. It therefore has two copies, each in a sector that ends with
 //! its checksum.
+//!
+//! redb does not promise to use its file in this way, so any other access fails, and a start tries it out first.
 
 use std::{
     cell::Cell,
     collections::BTreeMap,
     io::{self, ErrorKind},
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    ops::Range,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
 use redb::StorageBackend;
 
-const PAGE: u64 = 4096;
+use super::stamps;
+use crate::state::Flag;
+
+pub(super) const PAGE: u64 = 4096;
 const GROUP: u64 = PAGE / 4;
 
 const SECTOR: usize = 512;
 
 /// The part of a sector that redb's header may use.
 const HEADER: usize = SECTOR - 4;
+
+/// The place of the first [stamp](stamps): the sector after the header's copies.
+pub(super) const FIRST_STAMP: u64 = position(0) + 2 * SECTOR as u64;
 
 /// redb writes its pages in no order. Up to this many are collected and sorted, so that the disk can merge neighbours.
 const MAX_PENDING: usize = 4096;
@@ -43,8 +52,21 @@ pub(super) fn as_writer<T>(transaction: impl FnOnce() -> T) -> T {
 
 #[derive(Debug)]
 pub(super) struct CheckedFile {
-    file: Box<dyn StorageBackend>,
+    file: Arc<dyn StorageBackend>,
     pages: Mutex<Pages>,
+    stamp: Mutex<Stamp>,
+    /// The first damage that a read has found.
+    damage: OnceLock<String>,
+    /// The owner has given the file up, so errors no longer say anything about it.
+    is_closed: Flag,
+    refuses_access: Flag,
+}
+
+#[derive(Debug)]
+struct Stamp {
+    counter: u64,
+    /// Whether the counter was raised since the header was last written.
+    is_raised: bool,
 }
 
 /// The pages that are not in the file yet, by number.
@@ -66,8 +88,84 @@ impl Pages {
 }
 
 impl CheckedFile {
-    pub(super) fn new(file: Box<dyn StorageBackend>) -> Self {
-        Self { file, pages: Mutex::default() }
+    pub(super) fn new(file: Arc<dyn StorageBackend>) -> io::Result<Self> {
+        let stamp = Stamp { counter: stamps::first(&*file)?.unwrap_or(0), is_raised: false };
+        Ok(Self {
+            file,
+            pages: Mutex::default(),
+            stamp: Mutex::new(stamp),
+            damage: OnceLock::new(),
+            is_closed: Flag::default(),
+            refuses_access: Flag::default(),
+        })
+    }
+
+    pub(super) fn raw(&self) -> Arc<dyn StorageBackend> {
+        self.file.clone()
+    }
+
+    pub(super) fn damage(&self) -> Option<&str> {
+        self.damage.get().map(String::as_str)
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed.get()
+    }
+
+    pub(super) fn set_closed(&self) {
+        self.is_closed.set(true);
+    }
+
+    /// Makes all further reads fail.
+    pub(super) fn refuse_access(&self) {
+        self.refuses_access.set(true);
+    }
+
+    pub(super) fn page_count(&self) -> io::Result<u64> {
+        Ok(self.len()? / PAGE)
+    }
+
+    /// Returns those of the `pages` in the file that cannot be read or have a wrong checksum, whether redb uses them or
+    /// not. It leaves out the header, which each commit rewrites.
+    pub(super) fn wrong_pages(&self, pages: Range<u64>) -> Vec<u64> {
+        let mut bytes = [0; PAGE as usize];
+        let mut sum = [0; 4];
+
+        let is_wrong = |page: &u64| {
+            let read = self.file.read(position(*page), &mut bytes);
+            let read = read.and_then(|()| self.file.read(checksum_position(*page), &mut sum));
+            let was_never_written = sum == [0; 4] && bytes == [0; PAGE as usize];
+            read.is_err() || !(was_never_written || checksum(*page, &bytes) == sum)
+        };
+        (pages.start.max(1)..pages.end).filter(is_wrong).collect()
+    }
+
+    fn stamp(&self) -> MutexGuard<'_, Stamp> {
+        self.stamp.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Raises the stamps, unless this transaction has done so.
+    fn raise_stamps(&self) -> io::Result<()> {
+        let mut stamp = self.stamp();
+        if !mem::replace(&mut stamp.is_raised, true) {
+            stamp.counter += 1;
+            self.write_stamps(stamp.counter)?;
+        }
+        Ok(())
+    }
+
+    fn write_stamps(&self, counter: u64) -> io::Result<()> {
+        let last = stamps::last_position(&*self.file)?;
+        if self.file.len()? == last {
+            self.file.set_len(last + stamps::BYTES as u64)?;
+        }
+        self.file.write(last, &stamps::encode(counter))?;
+        self.file.write(FIRST_STAMP, &stamps::encode(counter))
+    }
+
+    fn damaged(&self, what: String) -> io::Error {
+        self.damage.get_or_init(|| what.clone());
+        io::Error::new(ErrorKind::InvalidData, what)
     }
 
     fn pages(&self) -> MutexGuard<'_, Pages> {
@@ -81,17 +179,28 @@ impl CheckedFile {
             pages.flushing = Arc::new(Vec::from_iter(mem::take(&mut pages.pending)));
             pages.flushing.clone()
         };
+        if !pending.is_empty() {
+            self.raise_stamps()?;
+        }
+
+        let mut joined = Vec::new();
         for (number, pages) in pending.chunks(SYNC_EVERY).enumerate() {
             if number > 0 {
                 self.file.sync_data()?;
             }
             for group in pages.chunk_by(|(a, _), (b, _)| a / GROUP == b / GROUP) {
-                let (first, last) = (group[0].0, group[group.len() - 1].0);
+                let first = group[0].0;
+                let last = group[group.len() - 1].0;
                 let mut sums = vec![[0; 4]; (last - first + 1) as usize];
                 self.read_at(checksum_position(first), sums.as_flattened_mut())?;
-                for (page, bytes) in group {
-                    sums[(page - first) as usize] = checksum(*page, bytes);
-                    self.file.write(position(*page), bytes)?;
+
+                for neighbours in group.chunk_by(|(a, _), (b, _)| a + 1 == *b) {
+                    joined.clear();
+                    for (page, bytes) in neighbours {
+                        sums[(page - first) as usize] = checksum(*page, bytes);
+                        joined.extend_from_slice(bytes);
+                    }
+                    self.file.write(position(neighbours[0].0), &joined)?;
                 }
                 self.file.write(checksum_position(first), sums.as_flattened())?;
             }
@@ -103,9 +212,13 @@ impl CheckedFile {
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        if self.refuses_access.get() {
+            return Err(ErrorKind::NotConnected.into());
+        }
+
         // Any other error may pass, as that of a network volume does.
         self.file.read(offset, out).map_err(|error| match error.kind() {
-            ErrorKind::UnexpectedEof => damage(format!("the tables' file ends before byte {offset}")),
+            ErrorKind::UnexpectedEof => self.damaged(format!("the tables' file ends before byte {offset}")),
             _ => error,
         })
     }
@@ -118,7 +231,7 @@ impl CheckedFile {
         match copies.chunks(SECTOR).position(is_intact) {
             Some(copy) => Ok((copy, copies[copy * SECTOR..][..HEADER].to_vec())),
             None if copies == [0; 2 * SECTOR] => Ok((0, vec![0; HEADER])),
-            None => Err(damage("the header of the tables' file has a wrong checksum".into())),
+            None => Err(self.damaged("the header of the tables' file has a wrong checksum".into())),
         }
     }
 }
@@ -137,8 +250,9 @@ fn checksum(page: u64, bytes: &[u8]) -> [u8; 4] {
     crc32c::crc32c_append(page as u32, bytes).to_le_bytes()
 }
 
-fn damage(what: String) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, what)
+/// Returns the part of the file that holds `pages`.
+pub(super) const fn bytes_of(pages: &Range<u64>) -> Range<u64> {
+    position(pages.start)..position(pages.end)
 }
 
 /// Returns the first of the whole pages at `offset`, or `None` for a part of the header.
@@ -161,7 +275,17 @@ impl StorageBackend for CheckedFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let pages = len.div_ceil(PAGE);
         self.pages().pending.split_off(&pages);
-        self.file.set_len((pages + pages.div_ceil(GROUP)) * PAGE)
+
+        // The old stamp would stay behind in a page that counts as never written.
+        let stamp = self.stamp();
+        let old_end = stamps::last_position(&*self.file)?;
+        let end = (pages + pages.div_ceil(GROUP)) * PAGE;
+        if end > old_end {
+            self.file.set_len(old_end)?;
+        }
+
+        self.file.set_len(end)?;
+        if end > 0 { self.write_stamps(stamp.counter) } else { Ok(()) }
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
@@ -178,7 +302,7 @@ impl StorageBackend for CheckedFile {
             self.read_at(position(page), bytes)?;
             self.read_at(checksum_position(page), &mut expected)?;
             if checksum(page, bytes) != expected {
-                return Err(damage(format!(
+                return Err(self.damaged(format!(
                     "the page at byte {} of the tables' file has a wrong checksum",
                     position(page)
                 )));
@@ -190,6 +314,8 @@ impl StorageBackend for CheckedFile {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let Some(first) = first_page(offset, data.len())? else {
             self.flush()?;
+            self.stamp().is_raised = false;
+
             let (intact, mut header) = self.header()?;
             header[offset as usize..][..data.len()].copy_from_slice(data);
             header.extend(checksum(0, &header));
@@ -214,9 +340,31 @@ impl StorageBackend for CheckedFile {
         self.flush()?;
         self.file.sync_data()
     }
+}
 
-    fn close(&self) -> io::Result<()> {
-        self.file.close()
+/// Gives redb a file that others use too.
+#[derive(Debug)]
+pub(super) struct Handle(pub(super) Arc<dyn StorageBackend>);
+
+impl StorageBackend for Handle {
+    fn len(&self) -> io::Result<u64> {
+        self.0.len()
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(len)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.0.read(offset, out)
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.0.write(offset, data)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync_data()
     }
 }
 
@@ -260,7 +408,7 @@ mod tests {
     #[test]
     fn only_the_writer_flushes_and_its_pages_stay_readable_meanwhile() {
         let (barrier, last) = (Arc::new(Barrier::new(2)), MAX_PENDING as u64 * PAGE);
-        let file = CheckedFile::new(Box::new(Slow(InMemoryBackend::new(), barrier.clone())));
+        let file = CheckedFile::new(Arc::new(Slow(InMemoryBackend::new(), barrier.clone()))).unwrap();
         file.set_len(last + PAGE).unwrap();
         file.write(PAGE, &vec![7; last as usize]).unwrap();
         let mut page = [0; PAGE as usize];

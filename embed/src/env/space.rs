@@ -1,0 +1,70 @@
+//! The free space of a disk, and the file that keeps a little of it back (decision 58).
+
+use std::{fs, io, path::Path};
+
+use nix::sys::statvfs::statvfs;
+
+/// Its space is given back when the disk is full, so that the node can still start and delete.
+const RESERVE_FILE: &str = "quorate.reserve";
+
+const MAX_RESERVE: u64 = 128 << 20;
+const MAX_RESERVE_FILE: u64 = 16 << 20;
+
+/// The size of a file system, in bytes. Not a stable interface.
+#[derive(Clone, Copy, Debug)]
+pub struct Space {
+    /// What this process may still use.
+    pub free: u64,
+    /// The whole size.
+    pub capacity: u64,
+}
+
+impl Space {
+    /// Measures the file system of `path`. Some mounts report no size.
+    pub(crate) fn of(path: &Path) -> Option<Self> {
+        let found = statvfs(path).ok().filter(|found| found.blocks() > 0)?;
+        let bytes = |blocks| u64::try_from(u128::from(blocks) * u128::from(found.fragment_size())).ok();
+        Some(Self { free: bytes(found.blocks_available())?, capacity: bytes(found.blocks())? })
+    }
+
+    /// Returns how much the state must leave for the log, and for the checkpoints of the commands that delete.
+    pub(crate) fn reserve(self) -> u64 {
+        MAX_RESERVE.min(self.capacity / 4)
+    }
+
+    /// Returns whether half of the reserve is gone too.
+    pub(crate) fn is_critical(self) -> bool {
+        self.free < self.reserve() / 2
+    }
+}
+
+/// Deletes the reserve file in `dir` if its space is needed. Creates it again once there is plenty, if `may_create`.
+pub(crate) fn tend_reserve_file(dir: &Path, space: Space, may_create: bool) {
+    let path = dir.join(RESERVE_FILE);
+    if space.is_critical() {
+        let _absent = fs::remove_file(path);
+    } else if may_create && space.free > 2 * space.reserve() && !path.exists() {
+        // The node works without it.
+        if allocate(&path, MAX_RESERVE_FILE.min(space.reserve() / 4)).is_err() {
+            let _absent = fs::remove_file(path);
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
+    Ok(nix::fcntl::posix_fallocate(fs::File::create(path)?, 0, bytes.try_into().map_err(io::Error::other)?)?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
+    use io::Read as _;
+    io::copy(&mut io::repeat(0).take(bytes), &mut fs::File::create(path)?).map(drop)
+}
+
+/// Returns the size of the largest snapshot in `dir`.
+pub(crate) fn largest_snapshot(dir: &Path) -> u64 {
+    let files = fs::read_dir(dir).into_iter().flatten().flatten();
+    let snapshots = files.filter(|file| file.file_name().to_string_lossy().ends_with(".snapshot"));
+    snapshots.filter_map(|file| Some(file.metadata().ok()?.len())).max().unwrap_or(0)
+}

@@ -1,0 +1,70 @@
+//! [`Managed`]: what a node does for its own tables, and not for an application's [`Engine`](crate::engine::Engine).
+
+#![allow(
+    unreachable_pub,
+    missing_debug_implementations,
+    reason = "`Engine` needs these items, but does not export them"
+)]
+
+use std::sync::Arc;
+
+use quorate_core::StateError;
+
+use crate::state::Flag;
+
+/// An engine that implements this can also be replaced while it is damaged, so its node need not stop.
+pub trait Managed {
+    /// Passes on what the log has established so far.
+    fn configure(&mut self, settings: Settings);
+
+    /// Announces the encoded command that [`apply`](crate::engine::Engine::apply) gets next.
+    fn begin_step(&mut self, command: &[u8], is_timer: bool);
+
+    /// See [`StateMachine::is_tidy`](quorate_core::StateMachine::is_tidy).
+    fn is_tidy(&self) -> bool;
+    fn tidy(&mut self);
+
+    fn usage(&self) -> Usage;
+
+    /// Returns the work to do about once a second, on another thread.
+    fn upkeep(&self, is_space_low: bool) -> Option<Upkeep>;
+
+    fn declares_tables(&self) -> bool;
+
+    /// Checks the release against a scratch copy of the state.
+    ///
+    /// # Errors
+    /// A [`Stopped`](crate::Stopped) if the release must not run, or any error of the engine.
+    fn check(&mut self, check: Check, is_cancelled: Arc<Flag>) -> Result<(), StateError>;
+}
+
+/// It returns a description of damage that no command or read has met yet.
+pub type Upkeep = Box<dyn FnOnce() -> Result<Option<String>, StateError> + Send>;
+
+#[derive(Clone, Copy)]
+pub struct Settings {
+    pub(crate) version: u32,
+    /// Whether states are confirmed in the log, which no member with release 0.1.2 allows.
+    pub(crate) is_past_gate: bool,
+    /// Whether a voter's disk is nearly full.
+    pub(crate) is_out_of_space: bool,
+}
+
+/// How a state uses its disk, in bytes.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Usage {
+    pub(crate) bytes: u64,
+    /// What it will take to store the changes so far.
+    pub(crate) needed: u64,
+    /// Free space within its files.
+    pub(crate) reusable: u64,
+}
+
+#[derive(Clone, Copy)]
+pub enum Check {
+    /// Applies the last commands again.
+    RecentSteps,
+    /// Reads rows as the types that the release declares.
+    SomeRows,
+    AllRows,
+}

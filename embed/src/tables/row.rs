@@ -1,0 +1,68 @@
+//! A row as it is stored: its hash as 8 little-endian bytes, and its encoded value.
+
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::layer::Raw;
+use crate::format::{CodecError, codec, hash::mix_bytes, row::RowHasher, values::lost_value};
+
+const HASH_BYTES: usize = size_of::<u64>();
+
+/// Reads the value in the row of a key, or says why it does not fit.
+pub(super) type Read<V> = fn(&[u8], &[u8]) -> Result<V, String>;
+
+/// Returns the row of `key`, whose value has this hash and this encoding.
+pub(super) fn new(key: &[u8], value_hash: u64, encoded: &[u8]) -> Raw {
+    [&hash_with_key(key, value_hash).to_le_bytes()[..], encoded].concat().into()
+}
+
+/// Returns the hash that is stored with a row, or 0 if there is no row.
+pub(super) fn hash_of(row: Option<&[u8]>) -> u64 {
+    row.and_then(<[u8]>::first_chunk).map_or(0, |hash| u64::from_le_bytes(*hash))
+}
+
+pub(super) fn encoded_value(row: &[u8]) -> &[u8] {
+    row.get(HASH_BYTES..).unwrap_or_default()
+}
+
+/// The [`Read`] of `V`. serde skips the fields that it does not know, so it checks that the value has lost nothing.
+pub(super) fn read<V: Serialize + DeserializeOwned>(key: &[u8], row: &[u8]) -> Result<V, String> {
+    let stored = encoded_value(row);
+    let value =
+        codec::decode(stored).map_err(|error| undecodable(&codec::path_of_error::<V>(stored), &error))?;
+
+    if !codec::encodes_as(&value, stored) {
+        check_nothing_lost(&value, key, row)?;
+    }
+    Ok(value)
+}
+
+/// The row has another order of a hash map, or comes from a release with other fields.
+fn check_nothing_lost<V: Serialize + DeserializeOwned>(
+    value: &V,
+    key: &[u8],
+    row: &[u8],
+) -> Result<(), String> {
+    let has_hash = |value_hash| hash_with_key(key, value_hash) == hash_of(Some(row));
+    if crate::format::hash::of(value).is_some_and(has_hash) {
+        return Ok(());
+    }
+
+    let again = codec::encode(value).map_err(|error| error.to_string())?;
+    match lost_value(encoded_value(row), &again) {
+        // The hash leaves out the fields that are empty or have their default variant. Those may come and go.
+        Some(path) if !has_hash(RowHasher::default().hash(value, &again, true)) => Err(format!(
+            "{} would be lost or altered. A renamed field or variant needs `#[serde(rename)]`",
+            codec::subject(&path)
+        )),
+        Some(_) | None => Ok(()),
+    }
+}
+
+#[cold]
+fn undecodable(path: &str, error: &CodecError) -> String {
+    format!("{} cannot be decoded ({error}). A new field needs `#[serde(default)]`", codec::subject(path))
+}
+
+fn hash_with_key(key: &[u8], value_hash: u64) -> u64 {
+    mix_bytes(value_hash.wrapping_add(key.len() as u64), key)
+}

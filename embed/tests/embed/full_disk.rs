@@ -1,0 +1,179 @@
+//! A disk that fills up, under a state in memory and under tables.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use quorate::{
+    App, Builder, Error, Node, ProblemKind, Replicate,
+    cluster::environment::Space,
+    service::Context,
+    tables::{Table, TableService, Tables, Tx},
+    testing::Cluster,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::support::{has_problem, until};
+
+const MIB: u64 = 1 << 20;
+const PLENTY: u64 = 10_000;
+
+/// The free MiB of each node's disk, whose reserve is 128 MiB.
+#[derive(Clone)]
+struct Disks(Arc<[AtomicU64; 3]>);
+
+impl Disks {
+    fn new() -> Self {
+        Self(Arc::new([PLENTY; 3].map(AtomicU64::new)))
+    }
+
+    fn set(&self, position: usize, free: u64) {
+        self.0[position].store(free, Relaxed);
+    }
+
+    fn attach(&self, builder: Builder, position: usize) -> Builder {
+        let disks = self.clone();
+        let measure = move || Space { free: disks.0[position].load(Relaxed) * MIB, capacity: 1 << 40 };
+        builder.hooks(|hooks| hooks.measure_space(measure))
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+enum Command {
+    Add(u64),
+    AddLater(u64),
+    /// Removes these, and counts the calls.
+    Remove(Vec<u64>),
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct InMemory(Vec<u64>);
+
+impl App for InMemory {
+    type Command = Command;
+    type Reply = ();
+
+    fn apply(&mut self, command: Command) {
+        match command {
+            Command::Add(number) | Command::AddLater(number) => self.0.push(number),
+            Command::Remove(numbers) => self.0.retain(|number| !numbers.contains(number)),
+        }
+    }
+
+    fn frees_space(command: &Command) -> bool {
+        matches!(command, Command::Remove(_))
+    }
+}
+
+const NUMBERS: Table<u64, ()> = Table::new("numbers");
+const REMOVALS: Table<(), u64> = Table::new("removals");
+
+struct InTables;
+
+impl TableService for InTables {
+    type Command = Command;
+    type Reply = ();
+    type Error = ();
+    type Event = ();
+
+    fn apply(tx: &mut Tx, command: Command, cx: &mut Context<Tables<Self>>) -> Result<(), ()> {
+        match command {
+            Command::Add(number) => tx.insert(NUMBERS, number, ()),
+            Command::AddLater(number) => _ = cx.schedule(Duration::from_secs(20), Command::Add(number)),
+            Command::Remove(numbers) => {
+                numbers.into_iter().for_each(|number| _ = tx.remove(NUMBERS, number));
+                tx.insert(REMOVALS, (), tx.get(REMOVALS, ()).unwrap_or(0) + 1);
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn is_refusing<S: Replicate>(node: &Node<S>) -> bool {
+    node.status().await.problem.is_some_and(|problem| problem.contains("refuses commands"))
+}
+
+/// Leaves the numbers 2 and 5, and returns with every disk as it was.
+async fn fill_and_free<S: Replicate<Command = Command>>(cluster: &mut Cluster<S>, disks: &Disks) {
+    let follower = (cluster.leader().await + 1) % 3;
+    let other = (follower + 1) % 3;
+    let add = async |cluster: &Cluster<S>, number| {
+        cluster.node(other).propose(Command::Add(number)).await.map(drop)
+    };
+    add(cluster, 1).await.unwrap();
+
+    disks.set(follower, 200);
+    until(async || has_problem(cluster.node(follower), ProblemKind::Space).await).await;
+    add(cluster, 2).await.unwrap();
+
+    disks.set(follower, 100);
+    until(async || is_refusing(cluster.node(other)).await).await;
+    assert!(matches!(add(cluster, 3).await, Err(Error::NoSpace)));
+
+    // The node drops its log, which it would otherwise keep for peers that lag.
+    let applied = cluster.node(follower).raft().progress().borrow().applied;
+    until(async || cluster.node(follower).raft().status().await.unwrap().raft.base.index.plus(5) >= applied)
+        .await;
+
+    cluster.restart(0..3).await.unwrap();
+    assert!(cluster.node(follower).is_ready().await);
+    assert!(matches!(add(cluster, 4).await, Err(Error::NoSpace)));
+
+    let too_large = cluster.node(other).propose(Command::Remove(vec![1; 100_000])).await;
+    assert!(matches!(too_large, Err(Error::NoSpace)));
+    cluster.node(other).propose(Command::Remove(vec![1])).await.unwrap();
+
+    disks.set(follower, PLENTY);
+    until(async || !is_refusing(cluster.node(other)).await).await;
+    add(cluster, 5).await.unwrap();
+    assert!(!has_problem(cluster.node(follower), ProblemKind::Space).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_state_in_memory_refuses_growth_and_takes_removals() {
+    let disks = Disks::new();
+    let shared = disks.clone();
+    let start = move |builder, position| shared.attach(builder, position).start(InMemory::default());
+    let mut cluster = Cluster::start_with(3, start).await.unwrap();
+
+    fill_and_free(&mut cluster, &disks).await;
+    assert_eq!(cluster.node(0).read(|state| state.0.clone()).await.unwrap(), [2, 5]);
+}
+
+async fn tables(disks: &Disks) -> Cluster<Tables<InTables>> {
+    let disks = disks.clone();
+    Cluster::start_with(3, move |builder, position| disks.attach(builder, position).start_tables())
+        .await
+        .unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn tables_refuse_growth_and_take_removals() {
+    let disks = Disks::new();
+    let mut cluster = tables(&disks).await;
+
+    fill_and_free(&mut cluster, &disks).await;
+    for position in 0..3 {
+        let numbers = cluster.node(position).read(|view| view.iter(NUMBERS).keys().collect::<Vec<_>>());
+        assert_eq!(numbers.await.unwrap(), [2, 5]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_timer_is_not_lost_to_a_full_disk_and_a_removed_node_ends_the_alarm() {
+    let disks = Disks::new();
+    let cluster = tables(&disks).await;
+    let node = cluster.node(0);
+    node.propose(Command::AddLater(7)).await.unwrap().unwrap();
+
+    disks.set(2, 100);
+    until(async || is_refusing(node).await).await;
+    until(async || node.read(|view| view.contains_key(NUMBERS, 7)).await.unwrap()).await;
+
+    node.remove_member(cluster.node(2).id()).await.unwrap();
+    until(async || node.propose(Command::Add(8)).await.is_ok()).await;
+}
