@@ -82,4 +82,8 @@ impl SnapshotGuard for Guard {
         let obsolete = self.monitor.standing().count.as_ref().map_or(0, |count| count.obsolete);
         Index(obsolete.max(self.obsolete.load(Relaxed)))
     }
+
+    fn prioritizes_recovery(&self) -> bool {
+        true
+    }
 }

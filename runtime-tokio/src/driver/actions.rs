@@ -137,6 +137,7 @@ impl Driver {
         if self.snapshots.take_compaction_check(&self.raft) {
             self.compact();
         }
+        self.snapshots.update_urgency(|| self.lacks_voter());
         self.snapshots.poll(&self.shared, &self.raft, self.now, self.applied);
         if let Some(freezes) = self.snapshots.checkpoints().and_then(|it| it.poll(self.now, self.applied)) {
             self.submit_job(Job::Checkpoint(freezes), false);

@@ -1,6 +1,6 @@
 //! Passes messages and changes of reachability to the core.
 
-use quorate_core::{Index, Input, Message, NodeId, PeerStatus, driver::internal::Report};
+use quorate_core::{Index, Input, Message, Mode, NodeId, PeerStatus, driver::internal::Report};
 
 use super::{Driver, leadership::Handover, notices};
 use crate::{host, request::inbox::Reachability};
@@ -14,6 +14,19 @@ impl Driver {
             peer.match_index > Index(0) && self.now.since(peer.heard) < timeout
         };
         self.raft.progress().filter(answers).map(|peer| peer.id).collect()
+    }
+
+    /// On a leader, returns whether the group survives fewer failures than it is meant to.
+    pub(super) fn lacks_voter(&self) -> bool {
+        let membership = self.raft.membership();
+
+        // Groups are sized with an odd number of voters, so one has been removed and is not replaced yet.
+        let is_one_removed = membership.voters().len().is_multiple_of(2);
+
+        // A voter that receives a snapshot answers, but acknowledges no entry.
+        let live = self.live_peers();
+        let mut voters = self.raft.progress().filter(|peer| membership.is_voter(peer.id));
+        is_one_removed || voters.any(|peer| peer.mode == Mode::Snapshot || !live.contains(&peer.id))
     }
 
     pub(super) fn receive(&mut self, from: NodeId, message: Message) {

@@ -3,7 +3,10 @@
 
 use std::{
     cmp::Ordering::{Equal, Greater, Less},
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -67,6 +70,8 @@ pub(crate) struct SnapshotManager {
     guard: Arc<OnceLock<Arc<dyn SnapshotGuard>>>,
     /// The guard's [`obsolete_through`](SnapshotGuard::obsolete_through) at the last check for compaction.
     last_obsolete: Index,
+    /// Shared with the transfers in progress.
+    is_urgent: Arc<AtomicBool>,
 }
 
 /// Why a snapshot is taken.
@@ -121,6 +126,7 @@ impl SnapshotManager {
             markers,
             guard: shared.guard.clone(),
             last_obsolete: Index(0),
+            is_urgent: Arc::default(),
             min_pause: policy.min_pause,
             compaction: Compaction::new(log),
             scheduler: shared.host.scheduler.clone(),
@@ -343,6 +349,14 @@ impl SnapshotManager {
         waiting.unwrap_or_default()
     }
 
+    /// Tells the transfers in progress whether they are urgent.
+    pub(super) fn update_urgency(&self, lacks_voter: impl FnOnce() -> bool) {
+        if self.compaction.is_sending() && self.guard.get().is_some_and(|guard| guard.prioritizes_recovery())
+        {
+            self.is_urgent.store(lacks_voter(), Relaxed);
+        }
+    }
+
     /// Records the end of a transfer. `arrived` is the last index of the snapshot that the peer now has.
     pub(super) fn sent(&mut self, id: SendId, arrived: Option<Index>, commit: Index) {
         self.compaction.sent(id, arrived, commit);
@@ -446,6 +460,7 @@ impl SnapshotManager {
             least,
             helpers: helpers.iter().map(|peer| peer.id).collect(),
             may_send_own: self.guard.get().is_none_or(|guard| guard.may_send(at)),
+            is_urgent: self.is_urgent.clone(),
         };
         let (runtime, shared, id) = (&shared.host.runtime, shared.clone(), send.id);
         let task = runtime.spawn(async move {

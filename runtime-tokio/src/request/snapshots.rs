@@ -126,6 +126,10 @@ impl Recipient for Shared {
         self.guard.get().is_none_or(|guard| guard.may_send(at))
     }
 
+    fn prioritizes_recovery(&self) -> bool {
+        self.guard.get().is_some_and(|guard| guard.prioritizes_recovery())
+    }
+
     fn prepare(self: Arc<Self>, peer: NodeId, term: Term, base: LogId) -> BoxFuture<Result<(), String>> {
         Box::pin(async move { self.snapshot_for(peer, term, base).await })
     }

@@ -25,4 +25,10 @@ pub trait SnapshotGuard: Send + Sync + 'static {
     fn obsolete_through(&self) -> Index {
         Index(0)
     }
+
+    /// Returns whether transfers run at half of the [maximum speed](crate::HostBuilder::max_snapshot_speedup) or more
+    /// while the group lacks a voter, even if that slows proposals down.
+    fn prioritizes_recovery(&self) -> bool {
+        false
+    }
 }

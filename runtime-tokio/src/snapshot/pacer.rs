@@ -2,6 +2,9 @@
 //!
 //! The goal is that a transfer at most doubles the 99th percentile of proposal latency. Equivalently, at most one
 //! proposal in a hundred may take more than twice the percentile that was measured before the transfer.
+//!
+//! A transfer is *urgent* while its group lacks a voter. One more failure could then stop all writes, which is worse
+//! than slow ones, so it runs at half of the maximum speed or more.
 
 use std::{
     collections::VecDeque,
@@ -82,12 +85,15 @@ impl Pacer {
         }
     }
 
-    /// Waits until `bytes` may pass `throttle` at the current speed.
-    pub(crate) async fn pass(&self, throttle: &Throttle, bytes: usize) {
+    /// Waits until `bytes` may pass `throttle` at the current speed, or at the least speed of an urgent transfer.
+    pub(crate) async fn pass(&self, throttle: &Throttle, bytes: usize, is_urgent: bool) {
         let wait = {
             let mut state = self.lock();
             let transfer = state.adjust(self.max_speed, Instant::now());
-            let charged = (bytes as u64).saturating_mul(BASE_SPEED).div_ceil(transfer.speed);
+
+            // The controller keeps its own speed, because the host's other transfers may not be urgent.
+            let speed = if is_urgent { transfer.speed.max(self.max_speed / 2) } else { transfer.speed };
+            let charged = (bytes as u64).saturating_mul(BASE_SPEED).div_ceil(speed);
             let wait = throttle.delay(usize::try_from(charged).unwrap_or(bytes));
             transfer.throttled |= !wait.is_zero();
             wait
@@ -180,11 +186,13 @@ mod tests {
     struct Host {
         pacer: Pacer,
         throttle: Throttle,
+        is_urgent: bool,
     }
 
     impl Host {
         fn new(max_speedup: u32) -> Self {
-            Self { pacer: Pacer::new(max_speedup), throttle: Throttle::new(NonZeroU64::new(32 << 20)) }
+            let throttle = Throttle::new(NonZeroU64::new(32 << 20));
+            Self { pacer: Pacer::new(max_speedup), throttle, is_urgent: false }
         }
 
         fn with_baseline(max_speedup: u32) -> Self {
@@ -199,7 +207,7 @@ mod tests {
             let chunks = Mutex::new(Vec::new());
             let transfer = async {
                 loop {
-                    self.pacer.pass(&self.throttle, MIB).await;
+                    self.pacer.pass(&self.throttle, MIB, self.is_urgent).await;
                     chunks.lock().unwrap().push(Instant::now());
                 }
             };
@@ -268,6 +276,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn an_urgent_transfer_keeps_half_of_the_maximum_however_slow_proposals_are() {
+        let mut host = Host { is_urgent: true, ..Host::with_baseline(16) };
+        let (rate, _) = host.run(3, |_| Some(SLOW)).await;
+        assert!((250..=260).contains(&rate), "{rate}");
+
+        host.is_urgent = false;
+        let (rate, _) = host.run(3, |_| Some(SLOW)).await;
+        assert!((31..=33).contains(&rate), "{rate}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_urgent_transfer_stays_within_the_maximum() {
+        for (max_speedup, expected) in [(1, 31..=32), (8, 250..=258)] {
+            let host = Host { is_urgent: true, ..Host::with_baseline(max_speedup) };
+            host.run(2, |_| Some(FAST)).await;
+            let (rate, _) = host.run(2, |_| Some(FAST)).await;
+            assert!(expected.contains(&rate), "{rate}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn proposals_that_start_during_a_transfer_are_measured_at_the_configured_rate() {
         let host = Host::new(16);
         host.run(2, |_| None).await;
@@ -282,7 +311,7 @@ mod tests {
         host.run(2, |_| Some(FAST)).await;
         sleep(2 * IDLE).await;
         (0..MAX_SAMPLES).for_each(|_| host.pacer.observe(SLOW));
-        host.pacer.pass(&host.throttle, MIB).await;
+        host.pacer.pass(&host.throttle, MIB, false).await;
         let transfer = host.pacer.lock().transfer.take().unwrap();
         assert_eq!((transfer.speed, transfer.threshold), (BASE_SPEED, Some(2 * SLOW)));
     }
@@ -292,7 +321,7 @@ mod tests {
         let host = Host::new(16);
         for _ in 0..100 {
             sleep(WINDOW).await;
-            host.pacer.pass(&host.throttle, MIB).await;
+            host.pacer.pass(&host.throttle, MIB, false).await;
         }
         assert_eq!(host.pacer.lock().transfer.as_ref().unwrap().speed, BASE_SPEED);
     }

@@ -22,6 +22,7 @@ mod pause;
 mod preference;
 mod quiescence;
 mod record;
+mod recovery_rate;
 mod reexports;
 mod resend;
 mod safeguards;

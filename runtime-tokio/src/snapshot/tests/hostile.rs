@@ -170,7 +170,7 @@ async fn sender_rejects_invalid_responses() {
         let activity = SnapshotActivity::Sending { to: NodeId(2) };
         let listed = scheduler.tracker.list(&Meter::off(), GROUP, activity, header.info.snapshot.last, None);
         let purpose = Purpose::Install;
-        let sent = send(scheduler, Box::new(mine), purpose, &header, None, &listed).await;
+        let sent = send(scheduler, Box::new(mine), purpose, &header, None, &listed, &false.into()).await;
         assert!(matches!(sent, Err(TransferError::Frame(_))), "{lie:?}: {sent:?}");
         drop(liar.await.unwrap());
     }

@@ -205,6 +205,7 @@ impl World {
     ) -> OutgoingSnapshot {
         OutgoingSnapshot {
             may_send_own: true,
+            is_urgent: Arc::default(),
             scheduler: self.schedulers[&NodeId(1)].clone(),
             meter: Arc::new(Meter::off()),
             id: NodeId(1),

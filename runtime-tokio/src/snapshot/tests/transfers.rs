@@ -41,7 +41,7 @@ async fn attempt(
         Some(header.info.bytes),
     );
     let stream = world.open(NodeId(1), NodeId(to), GROUP)?;
-    send::send(&local.scheduler, stream, Purpose::Install, header, Some(&bytes), &listed).await
+    send::send(&local.scheduler, stream, Purpose::Install, header, Some(&bytes), &listed, &false.into()).await
 }
 
 #[track_caller]

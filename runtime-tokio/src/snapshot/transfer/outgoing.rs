@@ -2,7 +2,7 @@
 //! busy.
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -54,6 +54,8 @@ pub(crate) struct OutgoingSnapshot {
     pub(crate) helpers: Vec<NodeId>,
     /// Whether this node's own snapshot may be sent. Otherwise only a helper's is.
     pub(crate) may_send_own: bool,
+    /// Whether the group lacks a voter. The driver keeps it current.
+    pub(crate) is_urgent: Arc<AtomicBool>,
 }
 
 /// The maximum number of consecutive attempts without progress.
@@ -166,7 +168,7 @@ impl OutgoingSnapshot {
         }
         let _best_effort = to.shutdown().await;
         let stream = with_stall_timeout(stall, self.open(self.to)).await?;
-        send::send(&self.scheduler, stream, Purpose::Install, &header, None, &listed).await
+        send::send(&self.scheduler, stream, Purpose::Install, &header, None, &listed, &self.is_urgent).await
     }
 
     async fn send_own(&self, _permit: OwnedSemaphorePermit) -> Result<SnapshotHeader, TransferError> {
@@ -213,7 +215,8 @@ impl OutgoingSnapshot {
         listed: &ProgressGuard,
     ) -> Result<SnapshotHeader, TransferError> {
         let stream = with_stall_timeout(self.scheduler.limits.stall_timeout, self.open(self.to)).await?;
-        send::send(&self.scheduler, stream, Purpose::Install, header, Some(bytes), listed).await
+        send::send(&self.scheduler, stream, Purpose::Install, header, Some(bytes), listed, &self.is_urgent)
+            .await
     }
 
     async fn open(&self, to: NodeId) -> Result<BoxStream, TransferError> {

@@ -39,6 +39,11 @@ pub(crate) trait Recipient: Send + Sync + 'static {
         true
     }
 
+    /// See [`SnapshotGuard::prioritizes_recovery`](crate::SnapshotGuard::prioritizes_recovery).
+    fn prioritizes_recovery(&self) -> bool {
+        false
+    }
+
     /// Passes a message from `from` to the core. Its snapshot must be durably staged or already applied.
     fn deliver(&self, from: NodeId, message: Message);
 
@@ -210,6 +215,10 @@ impl Offer<'_> {
     {
         let (scheduler, total) = (self.scheduler, self.header.info.bytes);
         let stall = scheduler.limits.stall_timeout;
+
+        // A node that is behind the log cannot know which voters are missing, so it leaves the pace to the sender.
+        let is_urgent = self.recipient.prioritizes_recovery();
+
         let mut expected = staging.staged();
         let mut unsynced = 0;
         let mut signed = Instant::now();
@@ -222,7 +231,7 @@ impl Offer<'_> {
                     if offset != expected || len > total - expected {
                         return Err(FrameError::Offset { expected, found: offset, total }.into());
                     }
-                    scheduler.pacer.pass(&scheduler.receive_throttle, bytes.len()).await;
+                    scheduler.pacer.pass(&scheduler.receive_throttle, bytes.len(), is_urgent).await;
                     unsynced += len;
                     let sync = unsynced >= scheduler.limits.sync_bytes;
                     staging.write(bytes, sync).await?;

@@ -4,7 +4,7 @@ use std::{
     pin::pin,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -39,7 +39,8 @@ pub(crate) enum Purpose {
 }
 
 /// Offers `header` and sends the bytes that the receiver lacks. Returns the snapshot that the receiver then
-/// has durably, which may be a later one. Its core has been notified if the purpose asks for that.
+/// has durably, which may be a later one. Its core has been notified if the purpose asks for that. `is_urgent` is
+/// read for each chunk.
 ///
 /// # Errors
 /// If the transfer did not complete. The next attempt resumes from the bytes that arrived.
@@ -50,6 +51,7 @@ pub(crate) async fn send(
     header: &SnapshotHeader,
     bytes: Option<&SharedReader>,
     listed: &ProgressGuard,
+    is_urgent: &AtomicBool,
 ) -> Result<SnapshotHeader, TransferError> {
     let stall = scheduler.limits.stall_timeout;
     let (mut from, mut to) = split(stream);
@@ -71,7 +73,7 @@ pub(crate) async fn send(
     let sent = tokio::select! {
         biased;
         early = &mut guard => return done(header, early?),
-        sent = chunks(scheduler, &mut to, header, bytes, offset, listed) => sent,
+        sent = chunks(scheduler, &mut to, header, bytes, offset, listed, is_urgent) => sent,
     };
     match sent {
         Ok(()) => {}
@@ -141,6 +143,7 @@ async fn chunks<W: AsyncWrite + Unpin>(
     bytes: &SharedReader,
     mut offset: u64,
     listed: &ProgressGuard,
+    is_urgent: &AtomicBool,
 ) -> Result<(), TransferError> {
     let (total, stall) = (header.info.bytes, scheduler.limits.stall_timeout);
     listed.resume(offset);
@@ -148,7 +151,7 @@ async fn chunks<W: AsyncWrite + Unpin>(
         let left = usize::try_from(total - offset).unwrap_or(usize::MAX);
         let len = left.min(scheduler.limits.chunk_bytes);
         let chunk = read(scheduler, bytes, offset, len).await?;
-        scheduler.pacer.pass(&scheduler.send_throttle, len).await;
+        scheduler.pacer.pass(&scheduler.send_throttle, len, is_urgent.load(Relaxed)).await;
         let frame = Frame::Chunk { offset, bytes: chunk };
         with_stall_timeout(stall, frame::write(to, &frame)).await?;
         offset += len as u64;

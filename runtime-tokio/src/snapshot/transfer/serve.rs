@@ -1,6 +1,9 @@
 //! Serves a snapshot stream that a peer has opened.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use quorate_core::{GroupId, Index, NodeId, Term};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, split};
@@ -120,10 +123,16 @@ impl ServeContext {
         let activity = SnapshotActivity::Sending { to: target };
         let listed =
             self.scheduler.tracker.list(&self.meter, group, activity, info.snapshot.last, Some(info.bytes));
+
+        // Only a leader knows which voters answer. But a voter that needs a snapshot is itself missing.
+        let is_for_voter = info.snapshot.membership.is_voter(target);
+        let is_urgent = AtomicBool::new(is_for_voter && self.recipient.prioritizes_recovery());
+
         let header = SnapshotHeader { term, info };
         let sent = async {
             let stream = self.connector.open(target).await?;
-            send::send(&self.scheduler, stream, Purpose::Stage, &header, Some(&bytes), &listed).await
+            send::send(&self.scheduler, stream, Purpose::Stage, &header, Some(&bytes), &listed, &is_urgent)
+                .await
         };
         let sent = sent.await.inspect(|_which| listed.finish());
         let tracker = &self.scheduler.tracker;
