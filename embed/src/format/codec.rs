@@ -247,7 +247,7 @@ pub(crate) fn refusal_in(reply: &[u8]) -> Option<CodecError> {
 }
 
 /// serde does not show which variant of an untagged enum it serializes, but the outermost one can be seen.
-fn is_same_variant<T>(a: &T, b: &T) -> bool {
+pub(super) fn is_same_variant<T>(a: &T, b: &T) -> bool {
     discriminant(a) == discriminant(b) || type_path::<T>() == type_path::<Cow<'_, str>>()
 }
 
@@ -271,7 +271,7 @@ pub(crate) fn write<T: Serialize>(value: &T, formats: Formats, out: impl Write) 
 }
 
 /// Returns the fingerprint of `value` and the version that it needs. Checks its depth, which MessagePack does not.
-fn inspect<T: Serialize>(value: &T, formats: Formats) -> Result<(Fingerprint, u8), CodecError> {
+pub(super) fn inspect<T: Serialize>(value: &T, formats: Formats) -> Result<(Fingerprint, u8), CodecError> {
     let fingerprint = Fingerprint::of(value).map_err(unencodable)?;
     match (fingerprint.has_empty_some, formats) {
         (false, _) => Ok((fingerprint, MESSAGE_PACK)),
@@ -283,7 +283,7 @@ fn inspect<T: Serialize>(value: &T, formats: Formats) -> Result<(Fingerprint, u8
     }
 }
 
-fn write_as<T: Serialize>(version: u8, value: &T, mut out: impl Write) -> Result<(), CodecError> {
+pub(super) fn write_as<T: Serialize>(version: u8, value: &T, mut out: impl Write) -> Result<(), CodecError> {
     out.write_all(&[version]).map_err(unencodable)?;
     if version == TAGGED {
         return tagged::write(value, &mut out).map_err(unencodable);

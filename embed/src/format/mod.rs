@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `markers` | The bytes that tell one kind of data from another |
 //! | `codec`, `tagged` | Encode a serde value, and check that it decodes as itself |
+//! | `chunks` | Does that for a large value, with little memory |
 //! | `hash`, `fingerprint`, `walk` | Hash and compare serde values |
 //! | `names`, `trace` | Find the variants and fields that a type can decode |
 //! | `values` | Tells whether decoding loses data |
@@ -13,6 +14,7 @@
 //! | `stream` | Adapts a snapshot's source and sink to `std::io` |
 
 pub(crate) mod batch;
+pub(crate) mod chunks;
 pub(crate) mod codec;
 pub(crate) mod envelope;
 pub(crate) mod fingerprint;

@@ -13,6 +13,7 @@ use crate::{
     error::Stopped,
     format::{
         CodecError, Formats,
+        chunks::Chunks,
         codec::{self, Decoded},
         fingerprint::Fingerprint,
         hash::StateHash,
@@ -66,7 +67,7 @@ impl<A: Service> Frozen for FrozenApp<A> {
                 Ok(codec::write(&self.app, formats, out)?)
             });
         }
-        let (bytes, hash) = read_back(&self.app, formats, splits_hash).map_err(|error| {
+        let (chunks, hash) = read_back_in_chunks(&self.app, formats, splits_hash).map_err(|error| {
             format!("the log is kept, because the state would not survive a restart: {error}")
         })?;
         stream(out, |out| Ok(self.timeline.write(out)?))?;
@@ -76,7 +77,25 @@ impl<A: Service> Frozen for FrozenApp<A> {
                 false => [&[STATE_HASH][..], &hash.contents.to_le_bytes()].concat(),
             })?;
         }
-        bytes.chunks(BUFFER_BYTES).try_for_each(|chunk| out.put(chunk))
+        chunks.write_to(out)
+    }
+}
+
+/// Like [`read_back`], but usually without holding the encoding beside the decoded copy.
+fn read_back_in_chunks<A: Service>(
+    app: &A,
+    formats: Formats,
+    splits_hash: bool,
+) -> Result<(Chunks, Option<StateHash>), CodecError> {
+    let mut hash = None;
+    let has_same_hash = |copy: &A| {
+        hash = hash_of(app, splits_hash);
+        hash_of(copy, splits_hash) == hash
+    };
+
+    match Chunks::verified(app, formats, has_same_hash) {
+        Some(chunks) => Ok((chunks, hash)),
+        None => read_back(app, formats, splits_hash).map(|(bytes, hash)| (bytes.into(), hash)),
     }
 }
 
