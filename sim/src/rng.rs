@@ -33,6 +33,8 @@ pub(crate) enum Purpose {
     Races = 83,
     /// Whether the nodes run a driver. With this stream, those of no regression seed do.
     Driven = 106,
+    /// Whether a state in memory counts as large.
+    LargeState,
 }
 
 /// xoshiro256++ (Blackman, Vigna), seeded by splitmix64.

@@ -14,6 +14,8 @@ use crate::{
 pub struct Hooks {
     /// Replaces everything outside the process.
     pub environment: Option<Environment>,
+    /// Replaces the size of a snapshot from which followers take turns, and the leader fetches one of theirs.
+    pub large_state_bytes: Option<u64>,
     /// Replaces only the network and the clock, in a test cluster.
     pub(crate) network_and_clock: Option<(Arc<dyn Network>, Arc<dyn Clock>)>,
     /// Replaces the measurement of the disk's free space.

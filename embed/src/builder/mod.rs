@@ -247,8 +247,9 @@ impl Builder {
     }
 
     /// Sets whether each snapshot of a [`Service`] is decoded and compared with the state before it replaces the log.
-    /// That briefly takes memory for the encoded state and for another copy. With `false`, snapshots hold no hash, and
-    /// a wrong serde attribute **can lose data**. The next start then fails, unless you accept the loss with
+    /// That briefly takes memory for another copy. Set it alike on all nodes, because they pass snapshots on.
+    /// With `false`, snapshots hold no hash, and a wrong serde attribute **can lose data**. The next start then fails,
+    /// unless you accept the loss with
     /// [`stop_on_divergence(false)`](Builder::stop_on_divergence). Default `true`.
     pub const fn verify_snapshots(mut self, verify: bool) -> Self {
         self.verify_snapshots = verify;
@@ -305,8 +306,8 @@ impl Builder {
     }
 
     /// **Advanced.** Changes the runtime's settings, such as the snapshot policy. The defaults are the runtime's,
-    /// except that `state_hash_every` is 10,000. With `None`, replicas never compare their states, and hash them only
-    /// for snapshots and at shutdown.
+    /// except that `state_hash_every` is 10,000, and is skipped for a slow hash. With `None`, replicas never compare
+    /// their states, and hash them only for snapshots and at shutdown.
     pub fn config(mut self, change: impl FnOnce(&mut NodeConfig)) -> Self {
         change(&mut self.config);
         self

@@ -95,6 +95,7 @@ impl Plan {
                 stops: builder.stop_on_divergence,
                 adopts: builder.adopt_confirmed_state,
                 switches_manually: builder.switch_manually,
+                large_state_bytes: builder.hooks.large_state_bytes,
             };
             let backups = builder.backups.clone();
             let meter = if is_real { Meter::Directory(builder.dir.clone()) } else { Meter::Hook(None) };

@@ -1,6 +1,6 @@
 //! Asks other nodes what Raft's messages do not tell: their wall clocks and their commit indexes.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
 
 use quorate_core::{Index, NodeId};
 
@@ -54,6 +54,11 @@ impl Survey {
         let statuses =
             self.ask(self.connected(|id, address| id == member.0 && self.0.may_contact(id, address))).await;
         statuses.first().map(|status| Index(status.commit)).filter(|commit| commit.0 > 0)
+    }
+
+    /// Returns what this node's clock says, which may be wrong.
+    pub(crate) fn wall_time(&self) -> Duration {
+        self.0.environment.clock.wall()
     }
 
     /// Returns a random number from the node's environment.

@@ -97,7 +97,7 @@ impl WallClock {
 
     /// Returns what this node's clock says, which may be wrong.
     pub(crate) fn own(&self) -> Duration {
-        self.survey.0.environment.clock.wall()
+        self.survey.wall_time()
     }
 
     /// Explains why [`WallClock::now`] has no result.

@@ -1,16 +1,20 @@
 //! [`Guard`]: lets only a confirmed state become a snapshot or a backup (decision 51).
 
-use std::sync::{
-    Arc, OnceLock, Weak,
-    atomic::{AtomicU64, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
-use quorate_core::Index;
+use quorate_core::{Index, NodeId};
 use quorate_runtime_tokio::{BoxFuture, SnapshotGuard};
 
 use super::{
     confirmation::Unconfirmed,
     divergence::TICKS_PER_COMPARISON,
+    large_state::{self, LARGE_STATE_BYTES},
     shared::{CheckPolicy, NodeShared},
 };
 use crate::state::Monitor;
@@ -81,6 +85,29 @@ impl SnapshotGuard for Guard {
     fn obsolete_through(&self) -> Index {
         let obsolete = self.monitor.standing().count.as_ref().map_or(0, |count| count.obsolete);
         Index(obsolete.max(self.obsolete.load(Relaxed)))
+    }
+
+    fn turn_length(&self, bytes: u64) -> Option<Duration> {
+        // A node that keeps a differing state must restart from that. One without a hash accepts any state.
+        let is_large = bytes >= self.policy.large_state_bytes.unwrap_or(LARGE_STATE_BYTES);
+        (is_large && self.policy.stops && self.monitor.confirms()).then(|| large_state::turn_length(bytes))
+    }
+
+    fn wait_for_turn(&self, length: Duration) -> BoxFuture<()> {
+        let node = self.node.get().and_then(Weak::upgrade);
+        Box::pin(async move {
+            if let Some(node) = node {
+                node.wait_for_turn(length).await;
+            }
+        })
+    }
+
+    fn snapshot_sources(&self) -> BoxFuture<Vec<NodeId>> {
+        let node = self.node.get().and_then(Weak::upgrade);
+        Box::pin(async move {
+            let Some(node) = node else { return Vec::new() };
+            node.snapshot_sources().await
+        })
     }
 
     fn prioritizes_recovery(&self) -> bool {

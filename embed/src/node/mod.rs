@@ -9,6 +9,7 @@
 //! | `submit`, `entry_sender`, `envelope_writer` | Batch commands, and get each entry into the log exactly once |
 //! | `startup`, `versions` | Prepare to serve; propose the initial state and the switch to a new version |
 //! | `confirmation`, `guard` | Confirm the state in the log, and let only a confirmed one be stored |
+//! | `large_state` | Lets followers take turns at snapshots, and the leader store one of theirs |
 //! | `repair`, `holds` | Replace a state that is not the confirmed one; choose one in a dispute |
 //! | `divergence` | Records and compares the state's hash while a member runs a release without confirmations |
 //! | `verdicts` | Vote on the steps that have failed, and have a half-changed state rebuilt |
@@ -25,6 +26,7 @@ mod entry_sender;
 mod envelope_writer;
 mod guard;
 mod holds;
+mod large_state;
 mod leader;
 mod membership;
 mod repair;

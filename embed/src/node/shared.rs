@@ -77,6 +77,8 @@ pub(crate) struct CheckPolicy {
     pub(crate) adopts: bool,
     /// See [`Builder::switch_manually`](crate::Builder::switch_manually).
     pub(crate) switches_manually: bool,
+    /// Replaces [`LARGE_STATE_BYTES`](super::large_state::LARGE_STATE_BYTES) in a test.
+    pub(crate) large_state_bytes: Option<u64>,
 }
 
 impl NodeShared {

@@ -1,5 +1,7 @@
 //! Hashes the state at each comparison, and checks it against what the members confirm (decision 51).
 
+use std::time::Duration;
+
 use quorate_core::{Index, LogId, Run, StateMachine};
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -11,6 +13,9 @@ use crate::{
     members::RaftMembers,
     problem::catch,
 };
+
+/// A hash that takes this long delays commands noticeably.
+const SLOW_HASH: Duration = Duration::from_millis(5);
 
 /// What a node has chosen to do about differing states.
 #[derive(Clone, Copy, Debug)]
@@ -165,6 +170,11 @@ impl<M: StateMachine> Replica<M> {
         self.monitor.standing().own.insert(index.0, hash);
         self.monitor.hashed().compared = Some((index, hash));
         self.compare_at = index;
+    }
+
+    /// After the gate, the runtime's scheduled hashes only repeat the comparisons in the log, so they must be cheap.
+    pub(super) fn skips_scheduled_hashes(&self) -> bool {
+        self.count.is_some() && self.monitor.hashed().took >= SLOW_HASH
     }
 
     /// Returns the hash for the runtime, which logs and counts differences. A replica at rest also checks itself by it.

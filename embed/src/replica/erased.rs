@@ -47,6 +47,8 @@ pub(crate) trait AnyReplica {
     fn is_new(&self) -> bool;
     fn check_release(&self, check: Check, envelope: Option<Envelope>) -> Option<BoxFuture<Verdict>>;
     fn upkeep(&self, is_space_low: bool) -> Option<BoxFuture<()>>;
+    /// Returns the members that have published the same versions as this node's release has.
+    fn members_on_this_release(&self) -> Vec<NodeId>;
 }
 
 /// Finds the replica in the runtime's state machine.
@@ -67,6 +69,11 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
     fn export(&self) -> Result<Bytes, CodecError> {
         catch(|| self.adapter.export(self.machine()))
             .unwrap_or_else(|panic| Err(CodecError::Encode(format!("its serde code {panic}"))))
+    }
+
+    fn members_on_this_release(&self) -> Vec<NodeId> {
+        let members = self.members.members.iter().filter(|member| member.version == self.release().pack());
+        members.map(|member| NodeId(member.id)).collect()
     }
 
     fn initial_hash(&self) -> Option<u64> {

@@ -450,6 +450,7 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     /// An unverified replay is not compared: two nodes with the same wrong release could outvote the right one.
     fn is_hash_due(&self, entry: &Entry, scheduled: bool) -> bool {
         let is_comparable = !self.monitor.is_replaying() && !self.has_given_up && !self.is_undecided();
+        let scheduled = scheduled && !self.skips_scheduled_hashes();
         (scheduled || entry.id.index == self.compare_at) && is_comparable
     }
 

@@ -231,10 +231,13 @@ use crate::format::hash;
 ///
 /// - Each snapshot starts with a `clone`, which lives until another thread has serialized it. To make it
 ///   cheap, keep large values in an `Arc` (with serde's `rc` feature) and change them with `Arc::make_mut`,
-///   or use persistent collections. [Reading it back](crate::Builder::verify_snapshots) takes more memory.
+///   or use persistent collections. [Reading it back](crate::Builder::verify_snapshots) takes memory for a
+///   third copy. From about 16 MiB on, the followers take turns, and the leader stores one of their snapshots
+///   instead of cloning. It still clones for a backup, a new version or a requested snapshot, or if no follower
+///   supplies one in time.
 /// - Each hash covers the whole state. The timers above slow down, so that they spend at most 1% of the time on
-///   it, but there is also a hash every 10,000 entries. Override [`state_hash`](App::state_hash) to maintain it
-///   incrementally or to disable the checks.
+///   it, but each snapshot in the cluster needs one too. The leader also hashes, so writes pause for about 1 ms
+///   per MB. Override [`state_hash`](App::state_hash) to maintain it incrementally or to disable the checks.
 ///
 /// [Tables](crate::tables) have neither cost.
 pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {

@@ -12,6 +12,7 @@ mod events;
 mod full_disk;
 mod health;
 mod identity;
+mod large_state;
 mod leader;
 mod panics;
 mod process;

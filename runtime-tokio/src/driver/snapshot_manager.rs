@@ -15,7 +15,7 @@ use quorate_core::{
     SnapshotInfo, Write, WriteSeq,
     driver::{SnapshotRules, SnapshotSchedule, internal::Compaction},
 };
-use tokio::{task::AbortHandle, time::sleep};
+use tokio::{sync::oneshot, task::AbortHandle, time::sleep};
 use tracing::{debug, info, warn};
 
 use super::{
@@ -26,7 +26,7 @@ use super::{
 use crate::{
     exec::thread::Alive,
     host,
-    request::{Shared, pending::SnapshotResponder},
+    request::{Shared, large_snapshot::LargeSnapshot, pending::SnapshotResponder},
     snapshot::{
         SnapshotEvent, SnapshotGuard, Taken,
         erased::AnySnapshots,
@@ -70,6 +70,12 @@ pub(crate) struct SnapshotManager {
     guard: Arc<OnceLock<Arc<dyn SnapshotGuard>>>,
     /// The guard's [`obsolete_through`](SnapshotGuard::obsolete_through) at the last check for compaction.
     last_obsolete: Index,
+    /// The size of the newest snapshot, or 0 if there is none.
+    snapshot_bytes: u64,
+    /// The size of the entries that were applied since the start.
+    applied_bytes: u64,
+    /// Whether there has been a [`Cause::Large`].
+    has_waited: bool,
     /// Shared with the transfers in progress.
     is_urgent: Arc<AtomicBool>,
 }
@@ -77,6 +83,8 @@ pub(crate) struct SnapshotManager {
 /// Why a snapshot is taken.
 enum Cause {
     Automatic,
+    /// It is automatic and of a large state, so it waits first. The receiver completes if it must give way to another.
+    Large(LargeSnapshot, oneshot::Receiver<()>),
     Requested,
     /// It is a marker at this position.
     Marker(Snapshot),
@@ -86,6 +94,8 @@ enum Cause {
 struct Taking {
     cancel: Cancel,
     requested: Vec<SnapshotResponder>,
+    /// Dropping this ends the wait of a [`Cause::Large`].
+    waiting: Option<oneshot::Sender<()>>,
 }
 
 impl Drop for Taking {
@@ -126,6 +136,9 @@ impl SnapshotManager {
             markers,
             guard: shared.guard.clone(),
             last_obsolete: Index(0),
+            snapshot_bytes,
+            applied_bytes: 0,
+            has_waited: false,
             is_urgent: Arc::default(),
             min_pause: policy.min_pause,
             compaction: Compaction::new(log),
@@ -160,6 +173,7 @@ impl SnapshotManager {
 
     pub(super) fn submitted(&mut self, last: Index, bytes: usize) {
         self.compaction.log.submitted(last, bytes as u64);
+        self.applied_bytes = self.applied_bytes.saturating_add(bytes as u64);
         if let Some(checkpoints) = self.checkpoints() {
             checkpoints.submitted(bytes as u64);
         }
@@ -194,8 +208,9 @@ impl SnapshotManager {
 
     pub(super) fn event(&mut self, event: &Event, commit: Index) {
         // A snapshot in progress is older than the installed one.
-        if let (Event::Installed { .. }, Some(taking)) = (event, &self.taking) {
+        if let (Event::Installed { .. }, Some(taking)) = (event, &mut self.taking) {
             taking.cancel.cancel();
+            taking.waiting = None;
         }
         self.compaction.event(event, commit);
     }
@@ -228,26 +243,34 @@ impl SnapshotManager {
         if self.compaction.log.snapshot() > Index(0) {
             self.repairs.poll_scrub(now, shared, &self.store);
         }
-        if self.taking.is_some() {
-            return;
-        }
         let elapsed = Duration::from_micros(now.0);
+        if self.taking.is_some() {
+            return self.interrupt_wait(elapsed, applied);
+        }
         let is_sending =
             self.compaction.is_sending() && self.markers.as_ref().is_some_and(|it| it.is_newest_full);
         if is_sending && self.rules().due_at(&self.compaction.log).is_none() {
             // No marker replaces the snapshot while it is being sent, or between two attempts.
             self.compaction.log.attempted(elapsed, self.min_pause.max(RETRY * 5));
         }
-        if self.requested.is_empty() && self.guard.get().is_some_and(|guard| guard.is_in_doubt()) {
+        if self.requested.is_empty() && self.is_in_doubt() {
             return;
         }
         let due = !self.unsupported && self.due_at(applied).is_some_and(|due| due <= elapsed);
         let repair = !self.unsupported && self.repairs.repair_due().is_some_and(|due| due <= now);
         let refresh = applied > self.compaction.log.snapshot() && std::mem::take(&mut self.refresh);
+        let mut waiting = None;
         let cause = match &self.markers {
             _ if !self.requested.is_empty() => Cause::Requested,
             _ if !(due || repair || refresh) => return,
-            None => Cause::Automatic,
+            None => match self.large_snapshot(raft, applied).filter(|_| !refresh) {
+                Some(large) => {
+                    let (sender, ended) = oneshot::channel();
+                    waiting = Some(sender);
+                    Cause::Large(large, ended)
+                }
+                None => Cause::Automatic,
+            },
             Some(markers) => {
                 match markers
                     .position(raft)
@@ -262,13 +285,54 @@ impl SnapshotManager {
             }
         };
         self.compaction.log.attempted(elapsed, self.min_pause);
-        self.take_snapshot(shared, cause);
+        self.take_snapshot(shared, cause, waiting);
+    }
+
+    /// Returns how to spare the group an automatic snapshot, if the state is large and the snapshot can wait.
+    fn large_snapshot(&self, raft: &Raft, applied: Index) -> Option<LargeSnapshot> {
+        let guard = self.guard.get().filter(|_| !self.is_pressing(applied))?;
+
+        // Until there is a snapshot, only the log hints at the state's size.
+        let bytes = if self.snapshot_bytes > 0 { self.snapshot_bytes } else { self.applied_bytes };
+        let turn = guard.turn_length(bytes)?;
+
+        // Each fetch removes half of the log or more, so a follower that lags cannot let it grow without bound.
+        let least = self.newest().plus(applied.since(self.newest()).div_ceil(2));
+        Some(LargeSnapshot { guard: guard.clone(), turn, least, voters: raft.membership().voters().len() })
+    }
+
+    /// Returns whether a snapshot is needed for more than a shorter log.
+    fn is_pressing(&self, applied: Index) -> bool {
+        !self.requested.is_empty() || self.repairs.is_damaged() || self.has_obsolete_entries(applied)
+    }
+
+    /// Ends the wait of a [`Cause::Large`] that is in the way, so that the next snapshot can start at once.
+    fn interrupt_wait(&mut self, elapsed: Duration, applied: Index) {
+        let waiting = self.taking.as_ref().and_then(|taking| taking.waiting.as_ref());
+        if waiting.is_none_or(oneshot::Sender::is_closed) {
+            return;
+        }
+
+        // A state in doubt may have to be replaced, and a group receives one snapshot at a time.
+        let is_in_the_way = self.is_pressing(applied) || self.is_in_doubt();
+        if let Some(taking) = self.taking.as_mut().filter(|_| is_in_the_way) {
+            taking.waiting = None;
+            self.compaction.log.attempted(elapsed, Duration::ZERO);
+        }
+    }
+
+    fn is_in_doubt(&self) -> bool {
+        self.guard.get().is_some_and(|guard| guard.is_in_doubt())
+    }
+
+    fn has_obsolete_entries(&self, applied: Index) -> bool {
+        (self.newest().next()..=applied).contains(&self.obsolete_through())
     }
 
     /// Returns when the next automatic snapshot is due.
     fn due_at(&self, applied: Index) -> Option<Duration> {
         let mut rules = self.policy;
-        if (self.compaction.log.snapshot().next()..=applied).contains(&self.obsolete_through()) {
+        if self.has_obsolete_entries(applied) {
             rules.entries = 1;
             rules.size_percent = 0;
         }
@@ -291,12 +355,17 @@ impl SnapshotManager {
         self.guard.get().map_or(Index(0), |guard| guard.obsolete_through())
     }
 
-    fn take_snapshot(&mut self, shared: &Arc<Shared>, cause: Cause) {
+    fn take_snapshot(&mut self, shared: &Arc<Shared>, cause: Cause, waiting: Option<oneshot::Sender<()>>) {
+        self.has_waited |= waiting.is_some();
         let cancel = Cancel::default();
         let answers = std::mem::take(&mut self.requested);
-        self.taking = Some(Taking { cancel: cancel.clone(), requested: answers });
+        self.taking = Some(Taking { cancel: cancel.clone(), requested: answers, waiting });
         let (scheduler, store, alive) = (self.scheduler.clone(), self.store.clone(), self.alive.clone());
-        let newest = Newest { index: self.compaction.log.snapshot(), suspect: self.repairs.begin() };
+        let newest = Newest {
+            index: self.compaction.log.snapshot(),
+            suspect: self.repairs.begin(),
+            may_be_fetched: self.has_waited,
+        };
         let (runtime, shared) = (&shared.host.runtime, shared.clone());
         drop(runtime.spawn(async move {
             let taken = freeze_and_write(&shared, cause, scheduler, store, newest, cancel, alive).await;
@@ -321,6 +390,7 @@ impl SnapshotManager {
         match taken {
             Ok(Taken { last, bytes: Some(bytes) }) => {
                 self.compaction.log.published(last.index, *bytes);
+                self.snapshot_bytes = *bytes;
                 if let Some(markers) = &mut self.markers {
                     markers.published(*bytes);
                     // A peer may be about to fetch it.
@@ -364,6 +434,7 @@ impl SnapshotManager {
 
     pub(super) fn restored(&mut self, at: Index, bytes: u64) {
         self.compaction.log.restored(at, bytes);
+        self.snapshot_bytes = bytes;
         if let Some(markers) = &mut self.markers {
             markers.published(bytes);
         }
@@ -372,6 +443,7 @@ impl SnapshotManager {
     /// Records that the state machine is going back to a snapshot that was fetched from a peer.
     pub(super) fn rewinding(&mut self, info: &SnapshotInfo) {
         self.compaction.log.published(info.snapshot.last.index, info.bytes);
+        self.snapshot_bytes = info.bytes;
         self.compaction.check_again();
         if let Some(markers) = &mut self.markers {
             markers.published(info.bytes);
@@ -494,6 +566,8 @@ struct Newest {
     index: Index,
     /// It may have been quarantined.
     suspect: bool,
+    /// The store may have a later one from a follower.
+    may_be_fetched: bool,
 }
 
 /// Waits for the host's permit, freezes the state and writes it on a low-priority thread.
@@ -517,6 +591,21 @@ async fn freeze_and_write(
             failed(error.to_string())
         }
     };
+    let cause = match cause {
+        Cause::Large(large, ended) => {
+            let fetched = tokio::select! {
+                biased;
+                stopped = shared.until_stopped() => return Err(stopped.into()),
+                _ = ended => return Err(SnapshotError::Superseded),
+                fetched = large.wait_or_fetch(shared) => fetched,
+            };
+            if let Some(info) = fetched {
+                return Ok(Taken { last: info.snapshot.last, bytes: Some(info.bytes) });
+            }
+            Cause::Automatic
+        }
+        cause => cause,
+    };
     if matches!(cause, Cause::Automatic) {
         // Wait for a lagging state machine before taking the permit, which other groups also need.
         shared.read_internal(TIMEOUT_FACTOR, |_, _| ()).await.map_err(no_state)?;
@@ -530,7 +619,7 @@ async fn freeze_and_write(
     let frozen = match cause {
         Cause::Requested => shared.freeze(Consistency::Stale).await,
         // Bypass the limit on reads, so that busy readers cannot make the log grow without bound.
-        Cause::Automatic => shared.read_internal(1, Shared::freeze_now).await,
+        Cause::Automatic | Cause::Large(..) => shared.read_internal(1, Shared::freeze_now).await,
         Cause::Marker(at) => Ok(Some((at, Box::new(Marker) as Box<dyn Frozen>))),
     };
     let (snapshot, frozen) = frozen.map_err(no_state)?.ok_or(SnapshotError::Unsupported)?;
@@ -570,6 +659,13 @@ async fn freeze_and_write(
             Some(stopped) => stopped.into(),
             None => SnapshotError::Superseded,
         }),
+        // A fetch that was given up may have stored a snapshot of the same entry, and the store takes no second one.
+        Err(error @ TakeError::Store(_)) if newest.may_be_fetched => {
+            match shared.stored_snapshot(last.index).await {
+                Some(info) => Ok(Taken { last, bytes: Some(info.bytes) }),
+                None => Err(failed(error.to_string())),
+            }
+        }
         Err(error) => Err(failed(error.to_string())),
     }
 }

@@ -11,6 +11,7 @@
 //! | `admission`, `permit` | overload protection |
 //! | `inbox`, `hold`, `pending` | the queue that the driver drains, and the requests in it |
 //! | `replace`, `rebuild` | take the state machine back to a peer's snapshot, or to its own |
+//! | `large_snapshot` | waits for a follower's turn to take a snapshot, or fetches one for the leader |
 //! | `feed_log` | reads the log for feeds that lag |
 //! | `state` | [`Shared`], the per-group state that all of these use |
 //!
@@ -23,6 +24,7 @@ pub(crate) mod feed_log;
 pub(crate) mod hold;
 mod inbound;
 pub(crate) mod inbox;
+pub(crate) mod large_snapshot;
 pub(crate) mod pending;
 mod permit;
 mod propose;

@@ -122,6 +122,10 @@ impl Recipient for Shared {
         if self.is_replacing_state.load(Relaxed) { Index(0) } else { Index(self.applied.load(Relaxed)) }
     }
 
+    fn is_fetching(&self) -> bool {
+        Arc::strong_count(&self.snapshot_fetches) > 1
+    }
+
     fn may_send(&self, at: Index) -> bool {
         self.guard.get().is_none_or(|guard| guard.may_send(at))
     }

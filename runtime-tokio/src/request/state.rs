@@ -65,6 +65,8 @@ pub(crate) struct Shared {
     pub(crate) guard: Arc<OnceLock<Arc<dyn SnapshotGuard>>>,
     /// Has a clone for each snapshot that a peer waits for.
     pub(super) waiting_peers: Arc<()>,
+    /// Has a clone while the node fetches a snapshot of entries that it has applied.
+    pub(super) snapshot_fetches: Arc<()>,
     /// The state machine is about to go back to a snapshot, or has done so.
     pub(crate) is_replacing_state: AtomicBool,
     /// The position before the first entry, if the log began there at the start.
@@ -126,6 +128,7 @@ impl Shared {
             stamp: OnceLock::new(),
             guard: Arc::default(),
             waiting_peers: Arc::default(),
+            snapshot_fetches: Arc::default(),
             is_replacing_state: AtomicBool::new(false),
             origin: OnceLock::new(),
             stalled: Published::new(None, is_virtual),

@@ -1,6 +1,8 @@
 //! [`SnapshotGuard`]: lets the layer above keep a doubtful state from being stored or passed on (decision 51).
 
-use quorate_core::Index;
+use std::{future::ready, time::Duration};
+
+use quorate_core::{Index, NodeId};
 
 use crate::transport::BoxFuture;
 
@@ -24,6 +26,22 @@ pub trait SnapshotGuard: Send + Sync + 'static {
     /// no log behind that snapshot.
     fn obsolete_through(&self) -> Index {
         Index(0)
+    }
+
+    /// Returns the time that each follower gets for an automatic snapshot of about `bytes`, if the state is so large that
+    /// followers take turns and the leader fetches its snapshot (decision 59). It must not be zero.
+    fn turn_length(&self, _bytes: u64) -> Option<Duration> {
+        None
+    }
+
+    /// Completes when this follower's next turn of this `length` begins.
+    fn wait_for_turn(&self, _length: Duration) -> BoxFuture<()> {
+        Box::pin(ready(()))
+    }
+
+    /// Returns the peers whose snapshot the leader may store as its own. If there are none, it takes one at once.
+    fn snapshot_sources(&self) -> BoxFuture<Vec<NodeId>> {
+        Box::pin(ready(Vec::new()))
     }
 
     /// Returns whether transfers run at half of the [maximum speed](crate::HostBuilder::max_snapshot_speedup) or more

@@ -34,6 +34,11 @@ pub(crate) trait Recipient: Send + Sync + 'static {
     /// Returns the applied index. A snapshot at or before it need not be transferred.
     fn applied(&self) -> Index;
 
+    /// Returns whether the node has asked for a snapshot to store, although it has applied its entries.
+    fn is_fetching(&self) -> bool {
+        false
+    }
+
     /// Returns whether the stored snapshot at `at` may be sent to a peer.
     fn may_send(&self, _at: Index) -> bool {
         true
@@ -103,10 +108,16 @@ where
 }
 
 impl Offer<'_> {
+    /// Returns whether the node has applied the snapshot's entries, and has no other use for it.
+    fn is_unnecessary(&self) -> bool {
+        let is_wanted = self.purpose == Purpose::Stage && self.recipient.is_fetching();
+        !is_wanted && self.recipient.applied() >= self.header.info.snapshot.last.index
+    }
+
     /// Returns what the node already has of this snapshot or a later one.
     async fn held(&self) -> Result<Option<Held>, TransferError> {
         let (last, group, store) = (self.header.info.snapshot.last, self.group, self.store.clone());
-        if self.recipient.applied() >= last.index {
+        if self.is_unnecessary() {
             return Ok(Some(Held::Applied));
         }
         // Treat a damaged snapshot as absent, because this transfer may be its replacement.
@@ -251,7 +262,7 @@ impl Offer<'_> {
                 with_stall_timeout(stall, frame::write(to, &Frame::Alive { bytes: expected })).await?;
             }
             // Log replication has made the snapshot unnecessary.
-            if self.recipient.applied() >= self.header.info.snapshot.last.index {
+            if self.is_unnecessary() {
                 return self.conclude(to).await;
             }
         }

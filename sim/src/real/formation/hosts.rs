@@ -386,6 +386,7 @@ impl World {
                     let world = self.clone();
                     hooks.measure_space(move || world.space_of(slot));
                 }
+                hooks.large_state_bytes = self.plan.is_state_large.then_some(0);
                 hooks.environment = Some(Environment {
                     network: Some(Arc::new(port)),
                     disk: dir.clone(),

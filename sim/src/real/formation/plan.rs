@@ -47,6 +47,8 @@ pub(super) struct Plan {
     pub(super) careful: bool,
     pub(super) election_timeout: Duration,
     pub(super) snapshots: SnapshotPolicy,
+    /// Whether any state in memory counts as large, so that the leader fetches its snapshots.
+    pub(super) is_state_large: bool,
     pub(super) event_buffer: usize,
     pub(super) wrong_clock: Option<WrongClock>,
     pub(super) table_cache: usize,
@@ -190,6 +192,7 @@ impl Plan {
                 keep_entries: rng.pick(&[0, 5]),
                 ..SnapshotPolicy::default()
             },
+            is_state_large: Rng::new(options.seed, Purpose::LargeState).chance(0.4),
             event_buffer: 1,
             wrong_clock: None,
             table_cache: 0,
