@@ -20,20 +20,31 @@ pub(crate) fn has_lost_values(stored: &[u8], again: &[u8]) -> bool {
 
 /// Returns the path of a leaf of `stored` that `again` lacks, or has with another value.
 pub(crate) fn lost_value(stored: &[u8], again: &[u8]) -> Option<String> {
-    let mut unmatched = leaves(stored);
+    let (unmatched, mut spare) = match_in_place(stored, again);
+    unmatched.into_iter().find(|leaf| !take(spare.get_mut(&leaf.hash))).map(|leaf| leaf.path)
+}
 
-    // A leaf that has stayed in its place must not stand in for an equal one that was lost.
+/// Like [`lost_value`], but a leaf that has moved to another field counts too.
+pub(crate) fn moved_value(stored: &[u8], again: &[u8]) -> Option<String> {
+    match_in_place(stored, again).0.into_iter().next().map(|leaf| leaf.path)
+}
+
+/// Pairs the leaves that have stayed in their places, so that none of them stands in for an equal one that was lost.
+/// Returns the other leaves of `stored`, and how often each other value occurs in `again`.
+fn match_in_place(stored: &[u8], again: &[u8]) -> (Vec<Leaf>, BTreeMap<u64, usize>) {
     let mut counts = BTreeMap::<_, usize>::new();
     for leaf in leaves(again) {
         *counts.entry((leaf.hash, leaf.path)).or_default() += 1;
     }
+
+    let mut unmatched = leaves(stored);
     unmatched.retain(|leaf| !take(counts.get_mut(&(leaf.hash, leaf.path.clone()))));
 
-    let mut elsewhere = BTreeMap::<_, usize>::new();
+    let mut spare = BTreeMap::<_, usize>::new();
     for ((hash, _), count) in counts {
-        *elsewhere.entry(hash).or_default() += count;
+        *spare.entry(hash).or_default() += count;
     }
-    unmatched.into_iter().find(|leaf| !take(elsewhere.get_mut(&leaf.hash))).map(|leaf| leaf.path)
+    (unmatched, spare)
 }
 
 /// Lowers a count by one, unless it is zero.

@@ -8,10 +8,11 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{Index, NodeId};
+use quorate_core::{Frozen, Index, NodeId};
 use quorate_runtime_tokio::{BoxFuture, SnapshotGuard};
 
 use super::{
+    backup::LeavingRoom,
     confirmation::Unconfirmed,
     divergence::TICKS_PER_COMPARISON,
     large_state::{self, LARGE_STATE_BYTES},
@@ -85,6 +86,20 @@ impl SnapshotGuard for Guard {
     fn obsolete_through(&self) -> Index {
         let obsolete = self.monitor.standing().count.as_ref().map_or(0, |count| count.obsolete);
         Index(obsolete.max(self.obsolete.load(Relaxed)))
+    }
+
+    fn is_short_of_space(&self) -> bool {
+        self.monitor.is_space_low.get()
+    }
+
+    fn leave_room(&self, state: Box<dyn Frozen>) -> Box<dyn Frozen> {
+        let Some(meter) = self.node.get().and_then(Weak::upgrade).map(|node| node.meter.clone()) else {
+            return state;
+        };
+
+        // A snapshot may use most of the reserve, because it lets the log go.
+        let has_room = move || meter.log_space().is_none_or(|space| space.free >= space.reserve() / 4);
+        Box::new(LeavingRoom::new(state, has_room))
     }
 
     fn turn_length(&self, bytes: u64) -> Option<Duration> {

@@ -136,6 +136,16 @@ impl Summary {
         Ok(())
     }
 
+    /// Returns a table whose types in `other` do not fit those recorded here, and why.
+    pub(super) fn first_misfit(&self, other: &Self) -> Option<(&Raw, String)> {
+        self.tables.iter().find_map(|(name, entry)| {
+            let recorded = &entry.recorded.types;
+            let theirs = Some(&other.tables.get(name)?.recorded.types).filter(|theirs| theirs.are_known)?;
+            let why = recorded.check_keys(theirs).and_then(|()| recorded.check_values(theirs)).err()?;
+            Some((name, why))
+        })
+    }
+
     /// Records the types with which a row was written.
     pub(super) fn note_types(&mut self, table: &[u8], describe: Describe) {
         let Some(Entry { recorded, .. }) = self.tables.get(table) else { return };

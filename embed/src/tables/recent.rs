@@ -10,14 +10,16 @@ use quorate_core::{Index, StateError};
 
 use super::{
     TableService, Tables, Tx, View,
+    index::readable_name,
     layer::{Change, Raw},
     row::{self, hash_of},
     store::{MAX_RECENT_BYTES, MAX_RECENT_STEPS},
     tx::Rules,
+    view::misfit,
 };
 use crate::{
     error::Stopped,
-    format::{codec, printable, values::lost_value},
+    format::{codec, printable, values::moved_value},
     problem::catch,
     state::{Context, Damaged, StepContext, disk::Rejected},
 };
@@ -139,6 +141,11 @@ pub(super) fn replay<S: TableService>(current: &View) -> Result<(), StateError> 
     for step in &steps {
         apply_again::<S>(&mut tx, step)?;
     }
+
+    // A table that the steps have created was empty meanwhile, and has taken any types.
+    if let Some((name, why)) = expected.summary.first_misfit(&tx.summary) {
+        return Err(misfit(format_args!("the table `{}` has other types: {why}", readable_name(name))));
+    }
     match steps.last() {
         Some(last) if tx.summary.hash != expected.summary.hash => {
             Err(changed(last, difference(&tx, &expected)?))
@@ -191,7 +198,7 @@ fn difference(replayed: &View, expected: &View) -> Result<Option<String>, StateE
         let path = row.as_ref().zip(stored).and_then(|(new, old)| {
             let new = row::encoded_value(new);
             let old = row::encoded_value(&old);
-            lost_value(old, new).or_else(|| lost_value(new, old))
+            moved_value(old, new).or_else(|| moved_value(new, old))
         });
         let field =
             path.filter(|path| !path.is_empty()).map(|path| format!("`{path}` in ")).unwrap_or_default();

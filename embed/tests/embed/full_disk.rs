@@ -46,6 +46,8 @@ impl Disks {
 enum Command {
     Add(u64),
     AddLater(u64),
+    /// Adds 2 MiB to the tables.
+    Fill,
     /// Removes these, and counts the calls.
     Remove(Vec<u64>),
 }
@@ -60,6 +62,7 @@ impl App for InMemory {
     fn apply(&mut self, command: Command) {
         match command {
             Command::Add(number) | Command::AddLater(number) => self.0.push(number),
+            Command::Fill => {}
             Command::Remove(numbers) => self.0.retain(|number| !numbers.contains(number)),
         }
     }
@@ -84,6 +87,7 @@ impl TableService for InTables {
         match command {
             Command::Add(number) => tx.insert(NUMBERS, number, ()),
             Command::AddLater(number) => _ = cx.schedule(Duration::from_secs(20), Command::Add(number)),
+            Command::Fill => tx.insert(Table::<(), String>::new("filler"), (), "x".repeat(2 << 20)),
             Command::Remove(numbers) => {
                 numbers.into_iter().for_each(|number| _ = tx.remove(NUMBERS, number));
                 tx.insert(REMOVALS, (), tx.get(REMOVALS, ()).unwrap_or(0) + 1);
@@ -161,6 +165,26 @@ async fn tables_refuse_growth_and_take_removals() {
         let numbers = cluster.node(position).read(|view| view.iter(NUMBERS).keys().collect::<Vec<_>>());
         assert_eq!(numbers.await.unwrap(), [2, 5]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_node_holds_no_log_for_a_peer_and_writes_no_snapshot_that_would_fill_it() {
+    let disks = Disks::new();
+    let mut cluster = tables(&disks).await;
+    let position = cluster.leader().await;
+    let leader = cluster.node(position).clone();
+    cluster.stop((position + 1) % 3).await;
+
+    leader.propose(Command::Fill).await.unwrap().unwrap();
+    let written = leader.raft().progress().borrow().applied;
+    leader.propose(Command::Add(1)).await.unwrap().unwrap();
+
+    disks.set(position, 20);
+    until(async || leader.raft().status().await.unwrap().raft.base.index >= written).await;
+
+    let error = leader.raft().snapshot().await.unwrap_err();
+    assert!(error.to_string().contains("would fill the disk"), "{error}");
+    assert!(leader.is_ready().await);
 }
 
 #[tokio::test(start_paused = true)]

@@ -345,6 +345,9 @@ impl SnapshotManager {
         if self.compaction.log.base() < self.obsolete_through() {
             rules.keep_entries = 0;
         }
+        if self.guard.get().is_some_and(|guard| guard.is_short_of_space()) {
+            rules.hold_bytes = 0;
+        }
 
         let is_transferring = self.compaction.is_holding_log();
         let markers = self.markers.as_ref().filter(|_| is_transferring);
@@ -644,6 +647,10 @@ async fn freeze_and_write(
             approved = shared.approve_snapshot(last.index) => approved.map_err(failed)?,
         }
     }
+    let frozen = match shared.guard.get() {
+        Some(guard) => guard.leave_room(frozen),
+        None => frozen,
+    };
     let (node, group, meter) = (shared.id(), shared.group, shared.meter.clone());
     let (runner, cancelled) = (scheduler.runner.clone(), cancel.clone());
     let here = runner.clone();

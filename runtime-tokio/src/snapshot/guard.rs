@@ -2,7 +2,7 @@
 
 use std::{future::ready, time::Duration};
 
-use quorate_core::{Index, NodeId};
+use quorate_core::{Frozen, Index, NodeId};
 
 use crate::transport::BoxFuture;
 
@@ -26,6 +26,16 @@ pub trait SnapshotGuard: Send + Sync + 'static {
     /// no log behind that snapshot.
     fn obsolete_through(&self) -> Index {
         Index(0)
+    }
+
+    /// Returns whether the disk is so full that the log must not be held for peers that lag (decision 58).
+    fn is_short_of_space(&self) -> bool {
+        false
+    }
+
+    /// Wraps a state that is about to become a snapshot, so that writing it fails before the disk is full.
+    fn leave_room(&self, state: Box<dyn Frozen>) -> Box<dyn Frozen> {
+        state
     }
 
     /// Returns the time that each follower gets for an automatic snapshot of about `bytes`, if the state is so large that

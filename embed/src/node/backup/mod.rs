@@ -7,4 +7,5 @@ mod room;
 mod schedule;
 
 pub use recovery::{Recovery, verify_state};
+pub(super) use room::LeavingRoom;
 pub use schedule::{Progress, Schedule};

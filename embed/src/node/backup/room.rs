@@ -1,4 +1,4 @@
-//! [`LeavingRoom`]: keeps a backup from filling the disk of the log, which would stop the node.
+//! [`LeavingRoom`]: keeps a backup or a snapshot from filling the disk of the log, which would stop the node.
 
 use std::path::Path;
 
@@ -9,34 +9,40 @@ use crate::env::space::Space;
 /// The free space is checked whenever this much has been written.
 const STEP: usize = 1 << 20;
 
-/// What is left for the log.
+/// What a backup leaves for the log.
 const RESERVE: u64 = 32 << 20;
 
-/// Returns the free bytes, if they are known.
-type FreeSpace = Box<dyn Fn() -> Option<u64> + Send + Sync>;
+type HasRoom = Box<dyn Fn() -> bool + Send + Sync>;
 
 /// A state whose writing fails before the disk is full.
-pub(super) struct LeavingRoom {
+pub(in crate::node) struct LeavingRoom {
     state: Box<dyn Frozen>,
-    free: FreeSpace,
+    has_room: HasRoom,
 }
 
 impl LeavingRoom {
+    pub(in crate::node) fn new(
+        state: Box<dyn Frozen>,
+        has_room: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Self {
+        Self { state, has_room: Box::new(has_room) }
+    }
+
     pub(super) fn in_dir(dir: &Path, state: Box<dyn Frozen>) -> Self {
         let dir = dir.to_owned();
-        Self { state, free: Box::new(move || Space::of(&dir).map(|space| space.free)) }
+        Self::new(state, move || Space::of(&dir).is_none_or(|space| space.free >= RESERVE))
     }
 }
 
 impl Frozen for LeavingRoom {
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        self.state.write(&mut Checking { out, free: &self.free, unchecked: 0 })
+        self.state.write(&mut Checking { out, has_room: &self.has_room, unchecked: 0 })
     }
 }
 
 struct Checking<'a> {
     out: &'a mut dyn Sink,
-    free: &'a FreeSpace,
+    has_room: &'a HasRoom,
     unchecked: usize,
 }
 
@@ -46,7 +52,7 @@ impl Sink for Checking<'_> {
             self.unchecked += piece.len();
             if self.unchecked >= STEP {
                 self.unchecked = 0;
-                if (self.free)().is_some_and(|free| free < RESERVE) {
+                if !(self.has_room)() {
                     return Err("it would fill the disk".into());
                 }
             }
@@ -74,10 +80,10 @@ mod tests {
     fn stops_at_the_reserve() {
         for (steps, fits) in [(3, true), (4, false)] {
             let free = AtomicU64::new(RESERVE + 2 * STEP as u64);
-            let free = Box::new(move || Some(free.fetch_sub(STEP as u64, Relaxed)));
+            let has_room = move || free.fetch_sub(STEP as u64, Relaxed) >= RESERVE;
 
             let mut out = Vec::new();
-            let written = LeavingRoom { state: Box::new(Zeros(steps * STEP)), free }.write(&mut out);
+            let written = LeavingRoom::new(Box::new(Zeros(steps * STEP)), has_room).write(&mut out);
             assert_eq!((written.is_ok(), out.len()), (fits, 3 * STEP));
         }
     }

@@ -155,6 +155,18 @@ async fn a_type_that_does_not_fit_fails_its_call_and_names_the_field() {
 }
 
 #[tokio::test]
+async fn a_start_names_a_changed_type_that_the_last_commands_have_used() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = open::<Shop<u32, First>>(dir.path()).await.unwrap();
+    node.propose(Command::Touch(7)).await.unwrap().unwrap();
+    node.raft().snapshot().await.unwrap();
+    node.shutdown().await;
+
+    let error = open::<Shop<i32, First>>(dir.path()).await.unwrap_err().to_string();
+    assert!(error.contains("the table `orders` has other types: its keys are `u32`, not `i32`"), "{error}");
+}
+
+#[tokio::test]
 async fn declared_tables_are_checked_while_a_rollback_is_possible() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
