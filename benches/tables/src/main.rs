@@ -4,16 +4,18 @@
 //! | --- | --- | --- |
 //! | `leads` | | 1 or 0 |
 //! | `fill ROWS` | Writes that many rows | 0 |
-//! | `load ROWS SECONDS RATE` | Overwrites random rows, at most `RATE` per second unless that is 0 | Writes per second, and the p99 and maximum in ms |
+//! | `load ROWS SECONDS RATE PROPOSERS` | Overwrites random rows, at most `RATE` per second unless that is 0 | The seconds taken, then pairs of a latency in µs and its count |
+//! | `read ROWS SECONDS LENGTH` | Reads `LENGTH` rows at random places | Such reads per second |
+//!
+//! `run --baseline` builds this file against an older library, so it uses only what commit a63b787e has.
 
 use std::{collections::BTreeMap, env, io, time::Duration};
 
-use anyhow::{Context as _, Result, bail};
-use bytes::Bytes;
+use anyhow::{Context as _, Result, bail, ensure};
 use hdrhistogram::Histogram;
 use quorate::{
     App, Node,
-    tables::{Table, TableApp, Tables, Tx},
+    tables::{Table, TableApp, Tables, Tx, View},
 };
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -21,30 +23,45 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-const PROPOSERS: u32 = 64;
 const ROW_BYTES: usize = 256;
-const ROWS: Table<u64, Bytes> = Table::new("rows");
+const ROWS: Table<u64, String> = Table::new("rows");
+
+/// Each call of `read` visits this many rows, so that the storage is measured rather than the round trip to a quorum.
+const ROWS_PER_READ: u64 = 1000;
 
 /// Sets `count` rows from `first` on.
 #[derive(Serialize, Deserialize)]
 struct Put {
     first: u64,
     count: u64,
-    value: Bytes,
+    value: String,
 }
 
+/// A clone copies every value, as it does for most applications.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Store(BTreeMap<u64, Bytes>);
+struct Store(BTreeMap<u64, String>);
 
 impl App for Store {
     type Command = Put;
     type Reply = ();
 
     fn apply(&mut self, Put { first, count, value }: Put) {
-        self.0.extend((first..first + count).map(|key| (key, Bytes::copy_from_slice(&value))));
+        self.0.extend((first..first + count).map(|key| (key, value.clone())));
+    }
+}
+
+/// A [`Store`] that never pauses to hash its state.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Unhashed(Store);
+
+impl App for Unhashed {
+    type Command = Put;
+    type Reply = ();
+
+    fn apply(&mut self, put: Put) {
+        App::apply(&mut self.0, put);
     }
 
-    /// Hashing the whole state would make the comparison too easy.
     fn state_hash(&self) -> Option<u64> {
         None
     }
@@ -65,6 +82,7 @@ impl TableApp for Store {
 enum System {
     Tables(Node<Tables<Store>>),
     Memory(Node<Store>),
+    Unhashed(Node<Unhashed>),
     #[cfg(feature = "hiqlite")]
     Hiqlite(hiqlite::Client),
 }
@@ -78,6 +96,7 @@ impl System {
         Ok(match name {
             "tables" => Self::Tables(builder.start_tables().await?),
             "memory" => Self::Memory(builder.start(Store::default()).await?),
+            "unhashed" => Self::Unhashed(builder.start(Unhashed::default()).await?),
             #[cfg(feature = "hiqlite")]
             "hiqlite" => {
                 let node = |at: u16| hiqlite::Node {
@@ -102,7 +121,7 @@ impl System {
                 client.wait_until_healthy_db().await;
                 client
                     .execute(
-                        "CREATE TABLE IF NOT EXISTS rows (id INTEGER PRIMARY KEY, value BLOB)",
+                        "CREATE TABLE IF NOT EXISTS rows (id INTEGER PRIMARY KEY, value TEXT)",
                         Vec::new(),
                     )
                     .await?;
@@ -116,6 +135,7 @@ impl System {
         match self {
             Self::Tables(node) => node.leader() == Some(node.id()),
             Self::Memory(node) => node.leader() == Some(node.id()),
+            Self::Unhashed(node) => node.leader() == Some(node.id()),
             #[cfg(feature = "hiqlite")]
             Self::Hiqlite(client) => client.is_leader_db().await,
         }
@@ -124,11 +144,13 @@ impl System {
     async fn put(&self, first: u64, count: u64) -> Result<()> {
         let mut value = vec![0; ROW_BYTES];
         fastrand::fill(&mut value);
+        value.iter_mut().for_each(|byte| *byte = b'0' + *byte % 64);
+        let value = String::from_utf8(value)?;
+
         match self {
-            Self::Tables(node) => {
-                node.propose(Put { first, count, value: value.into() }).await?.ok().context("refused")?
-            }
-            Self::Memory(node) => node.propose(Put { first, count, value: value.into() }).await?,
+            Self::Tables(node) => node.propose(Put { first, count, value }).await?.ok().context("refused")?,
+            Self::Memory(node) => node.propose(Put { first, count, value }).await?,
+            Self::Unhashed(node) => node.propose(Put { first, count, value }).await?,
             #[cfg(feature = "hiqlite")]
             Self::Hiqlite(client) => {
                 let sql = match count {
@@ -144,13 +166,16 @@ impl System {
         Ok(())
     }
 
-    async fn load(&self, rows: u64, seconds: u64, rate: u64) -> Result<String> {
-        let (began, length) = (Instant::now(), Duration::from_secs(seconds));
-        let pause = Duration::from_secs(PROPOSERS.into()).checked_div(rate.try_into()?).unwrap_or_default();
-        let mut proposers = JoinSet::new();
-        for _ in 0..PROPOSERS {
+    /// Returns the seconds that the load took, and then each latency in µs with its count.
+    async fn load(&self, rows: u64, seconds: u64, rate: u64, proposers: u64) -> Result<String> {
+        let began = Instant::now();
+        let length = Duration::from_secs(seconds);
+        let pause = Duration::from_secs(proposers).checked_div(rate.try_into()?).unwrap_or_default();
+
+        let mut tasks = JoinSet::new();
+        for _ in 0..proposers {
             let system = self.clone();
-            proposers.spawn(async move {
+            tasks.spawn(async move {
                 let mut latencies = Histogram::<u64>::new(2)?;
                 while began.elapsed() < length {
                     if rate > 0 {
@@ -163,12 +188,58 @@ impl System {
                 anyhow::Ok(latencies)
             });
         }
+
         let mut all = Histogram::<u64>::new(2)?;
-        for latencies in proposers.join_all().await {
+        for latencies in tasks.join_all().await {
             all.add(latencies?)?;
         }
-        let [p99, max] = [all.value_at_quantile(0.99), all.max()].map(|micros| micros as f64 / 1000.0);
-        Ok(format!("{:.0} {p99} {max}", all.len() as f64 / began.elapsed().as_secs_f64()))
+        let counts =
+            all.iter_recorded().map(|it| format!(" {} {}", it.value_iterated_to(), it.count_at_value()));
+        Ok(format!("{}{}", began.elapsed().as_secs_f64(), counts.collect::<String>()))
+    }
+
+    /// Returns the point reads per second if `length` is 1, and otherwise the scans of that many rows per second.
+    async fn read(&self, rows: u64, seconds: u64, length: u64) -> Result<f64> {
+        let Self::Tables(node) = self else { bail!("only tables are read") };
+        let per_call = ROWS_PER_READ.div_ceil(length);
+        let last_start = rows.checked_sub(length).context("the scan is longer than the table")?;
+
+        let read = move |view: &View| {
+            let starts = (0..per_call).map(|_| fastrand::u64(..=last_start));
+            let bytes = starts.map(|start| match length {
+                1 => view.get(ROWS, start).map_or(0, |value| value.len()),
+                _ => view.range(ROWS, start..start + length).map(|(_, value)| value.len()).sum(),
+            });
+            bytes.sum::<usize>()
+        };
+
+        let began = Instant::now();
+        let mut done = 0;
+        while began.elapsed() < Duration::from_secs(seconds) {
+            let bytes = node.read(read).await?;
+            ensure!(bytes as u64 == per_call * length * ROW_BYTES as u64, "rows are missing");
+            done += per_call;
+        }
+        Ok(done as f64 / began.elapsed().as_secs_f64())
+    }
+
+    async fn answer(&self, line: &str) -> Result<String> {
+        let mut words = line.split(' ');
+        let request = words.next().unwrap_or_default();
+        let numbers = words.map(str::parse).collect::<Result<Vec<u64>, _>>()?;
+
+        Ok(match (request, &numbers[..]) {
+            ("leads", []) => u8::from(self.leads().await).to_string(),
+            ("fill", &[rows]) => {
+                for first in (0..rows).step_by(1024) {
+                    self.put(first, 1024).await?;
+                }
+                "0".to_owned()
+            }
+            ("load", &[rows, seconds, rate, proposers]) => self.load(rows, seconds, rate, proposers).await?,
+            ("read", &[rows, seconds, length]) => self.read(rows, seconds, length).await?.to_string(),
+            _ => bail!("unknown request: {line}"),
+        })
     }
 }
 
@@ -177,21 +248,11 @@ async fn main() -> Result<()> {
     tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).init();
     let arguments: Vec<String> = env::args().skip(1).collect();
     let [name, dir, position, port] = &arguments[..] else { bail!("usage: node SYSTEM DIR POSITION PORT") };
+
     let system = System::start(name, dir, position.parse()?, port.parse()?).await?;
     println!("ready");
     while let Some(line) = block_in_place(|| io::stdin().lines().next()).transpose()? {
-        let numbers = line.split(' ').skip(1).map(str::parse).collect::<Result<Vec<u64>, _>>()?;
-        match numbers[..] {
-            [] => println!("{}", u8::from(system.leads().await)),
-            [rows] => {
-                for first in (0..rows).step_by(1024) {
-                    system.put(first, 1024).await?;
-                }
-                println!("0");
-            }
-            [rows, seconds, rate] => println!("{}", system.load(rows, seconds, rate).await?),
-            _ => bail!("unknown request: {line}"),
-        }
+        println!("{}", system.answer(&line).await?);
     }
     Ok(())
 }
