@@ -17,7 +17,11 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use quorate_runtime_tokio::NodeConfig;
 use quorate_transport_quic::Credentials;
 
-use crate::{cluster::system, env::Health, node::backup::Schedule};
+use crate::{
+    cluster::system,
+    env::{Health, state_dir::Contents},
+    node::backup::Schedule,
+};
 #[cfg(doc)]
 use crate::{error::Error, node::Node, state::Service};
 
@@ -56,6 +60,7 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
         config: NodeConfig { state_hash_every: Some(COMPARE_EVERY), ..NodeConfig::default() },
         event_buffer: 8192,
         table_cache_bytes: 8 << 20,
+        state: Contents::Nothing,
         backups: None,
         restore: None,
         health: Health::new(),
@@ -90,6 +95,8 @@ pub struct Builder {
     config: NodeConfig,
     event_buffer: usize,
     table_cache_bytes: usize,
+    /// Set by the method that starts the node.
+    state: Contents,
     backups: Option<Schedule>,
     restore: Option<PathBuf>,
     health: Health,

@@ -139,7 +139,7 @@ impl Plan {
     }
 
     pub(super) fn begin(&self, registry: RegistryType) -> BoxedFuture<'static, Result<Start>> {
-        self.builder.clone().begin(self.version, registry, self.options.kind.is_on_disk())
+        self.builder.clone().begin(self.version, registry)
     }
 
     /// Adjusts Raft's settings for the replica that reports to `monitor`.
@@ -164,12 +164,7 @@ fn build_of(executable: u32, type_name: &str) -> u64 {
 
 impl Builder {
     /// Binds the port and locks the directory, for a member that publishes `version`.
-    pub(super) fn begin(
-        self,
-        version: u32,
-        registry: RegistryType,
-        has_engine: bool,
-    ) -> BoxedFuture<'static, Result<Start>> {
+    pub(super) fn begin(self, version: u32, registry: RegistryType) -> BoxedFuture<'static, Result<Start>> {
         Box::pin(async move {
             let settings = self.settings(version).map_err(Error::Config)?;
             let environment = match (self.hooks.environment, self.hooks.network_and_clock) {
@@ -177,12 +172,12 @@ impl Builder {
                 (None, Some((network, clock))) => Environment {
                     network: Some(network),
                     clock,
-                    ..system::environment(self.dir, has_engine, None, None, None).await?
+                    ..system::environment(self.dir, self.state, None, None, None).await?
                 },
                 (None, None) => {
                     let credentials = self.credentials.transpose().map_err(Error::Config)?;
                     let advertise = settings.advertise.as_ref();
-                    system::environment(self.dir, has_engine, advertise, self.listen, credentials.as_ref())
+                    system::environment(self.dir, self.state, advertise, self.listen, credentials.as_ref())
                         .await?
                 }
             };

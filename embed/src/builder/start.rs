@@ -15,7 +15,7 @@ use quorate_runtime_tokio::{self as runtime, AnyMachine};
 use super::{Builder, builder, plan::Plan};
 use crate::{
     cluster::{self, Member, RaftBuilder},
-    env::{MachineContext, StateDir},
+    env::{MachineContext, StateDir, state_dir::Contents},
     error::{Error, Result},
     members::{Registry, control::RegistryType},
     node::{AnyNode, Guard, Node},
@@ -65,7 +65,8 @@ impl Builder {
     /// # Errors
     /// As [`Builder::start`]. Also if the state is missing or damaged and no peer provides it within 30 s, or if it
     /// belongs to another node.
-    pub async fn start_tables<S: TableService>(self) -> Result<Node<Tables<S>>> {
+    pub async fn start_tables<S: TableService>(mut self) -> Result<Node<Tables<S>>> {
+        self.state = Contents::Tables;
         let cache_bytes = self.table_cache_bytes;
         let trusts_past = self.stop_on_divergence && !self.adopt_confirmed_state;
         let open = move |dir: &Arc<dyn StateDir>| {
@@ -82,9 +83,10 @@ impl Builder {
     /// # Errors
     /// As [`Builder::start_tables`].
     pub async fn start_engine<E: Engine>(
-        self,
+        mut self,
         open: impl Fn(&Path) -> Result<E, StateError> + Send + Sync + 'static,
     ) -> Result<Node<OnDisk<E>>> {
+        self.state = Contents::Database;
         self.start_on_disk(move |dir| open(dir.path())).await
     }
 
@@ -125,7 +127,7 @@ impl Builder {
         let new = |_| ready(Ok(AnyMachine::new(new())));
         let tune = |raft: RaftBuilder| tune(raft.leader_preference(priority).retype()).retype();
 
-        let start = self.begin(M::VERSION, RegistryType::of::<M>(), false).await?;
+        let start = self.begin(M::VERSION, RegistryType::of::<M>()).await?;
         start.run(new, tune).await.map(Member::new)
     }
 

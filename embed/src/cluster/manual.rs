@@ -83,8 +83,11 @@ async fn run(
     if creation.is_none() && !dir.is_dir() {
         return Err(explain(&dir, &storage::Error::Missing { dir: dir.clone() }));
     }
-    let presence =
-        Presence::load(settings, system::environment(dir.clone(), false, None, None, None).await?).await?;
+    let presence = Presence::load(
+        settings,
+        system::environment(dir.clone(), crate::env::state_dir::Contents::Nothing, None, None, None).await?,
+    )
+    .await?;
     // Opening can take seconds, during which the transport must keep answering peers.
     let path = dir.clone();
     let opened = spawn_blocking(move || {

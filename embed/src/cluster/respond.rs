@@ -206,7 +206,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn probe_reports_a_leader_only_after_a_removal_check() {
         let dir = tempfile::tempdir().unwrap();
-        let environment = system::environment(dir.path().into(), false, None, None, None).await.unwrap();
+        let environment = system::environment(
+            dir.path().into(),
+            crate::env::state_dir::Contents::Nothing,
+            None,
+            None,
+            None,
+        )
+        .await
+        .unwrap();
         let presence = Presence::load(Settings::for_test("a:1", "a:1,b:1"), environment).await.unwrap();
         presence.update(|state| (state.cluster, state.id) = (7, 1)).await.unwrap();
         let caller = Caller { address: "b:1".into(), cluster: 7, id: 2, expects_member: false };

@@ -27,7 +27,7 @@ use crate::{
     env::{
         Clock, Disk, Environment, Handler, Network, StateDir, SystemRandom,
         space::{Space, tend_reserve_file},
-        state_dir::{self, Subdirectory, has_state},
+        state_dir::{self, Contents, Subdirectory, has_state},
     },
     error::{Error, Result},
     members::PeerControl,
@@ -64,7 +64,7 @@ pub(crate) fn credentials(secrets: &str) -> Result<Credentials, String> {
 /// Binds the port and locks the directory. The directory is created last, so a bad setting leaves nothing behind.
 pub(crate) async fn environment(
     dir: PathBuf,
-    has_engine: bool,
+    state: Contents,
     advertise: Option<&Address>,
     listen: Option<SocketAddr>,
     credentials: Option<&Credentials>,
@@ -96,7 +96,7 @@ pub(crate) async fn environment(
     // A start writes, so it needs the reserve if something else has filled the disk.
     Space::of(&dir).inspect(|space| tend_reserve_file(&dir, *space, false));
 
-    let disk = Directory { path: dir.into(), has_engine, lock: Arc::new(Mutex::new(Some(lock))) };
+    let disk = Directory { path: dir.into(), state, lock: Arc::new(Mutex::new(Some(lock))) };
     Ok(Environment {
         network,
         disk: Arc::new(disk),
@@ -175,8 +175,7 @@ impl Network for PeerPort {
 #[derive(Debug)]
 struct Directory {
     path: Arc<Path>,
-    /// Whether the subdirectory `state` is the node's. Otherwise it may be the application's.
-    has_engine: bool,
+    state: Contents,
     /// The locked directory, or `None` once it is released. The mutex orders the jobs.
     lock: Arc<Mutex<Option<DirectoryLock>>>,
 }
@@ -229,13 +228,13 @@ impl Disk for Directory {
     }
 
     fn create(&self, identity: Identity, membership: Membership) -> BoxFuture<Result<(), storage::Error>> {
-        let has_engine = self.has_engine;
+        let state = self.state;
         self.run(move |dir, _| {
             let aside = dir.join(format!("{FORMER_DATA}{}", identity.node));
             // The state goes first: one that outlived its store would belong to no node.
             let doing = "moving the former state aside";
-            let had_state = has_engine
-                && state_dir::set_aside(dir, &aside)
+            let had_state = state != Contents::Nothing
+                && state_dir::set_aside(dir, state, &aside)
                     .map_err(|source| storage::Error::Io { doing, source })?;
             if RedbStore::set_aside(dir, &aside)? || had_state {
                 warn!("moved the former data to {}; delete it once the cluster is healthy", aside.display());
@@ -280,11 +279,11 @@ impl Disk for Directory {
     }
 
     fn state(&self) -> Option<Arc<dyn StateDir>> {
-        Some(Arc::new(Subdirectory::of(&self.path)))
+        Some(Arc::new(Subdirectory::of(&self.path, self.state)))
     }
 
     fn has_state(&self) -> bool {
-        self.has_engine && has_state(&self.path)
+        self.state != Contents::Nothing && has_state(&self.path, self.state)
     }
 
     fn close(&self) -> BoxFuture<()> {

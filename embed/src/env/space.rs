@@ -62,9 +62,13 @@ fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
     io::copy(&mut io::repeat(0).take(bytes), &mut fs::File::create(path)?).map(drop)
 }
 
-/// Returns the size of the largest snapshot in `dir`.
-pub(crate) fn largest_snapshot(dir: &Path) -> u64 {
-    let files = fs::read_dir(dir).into_iter().flatten().flatten();
-    let snapshots = files.filter(|file| file.file_name().to_string_lossy().ends_with(".snapshot"));
-    snapshots.filter_map(|file| Some(file.metadata().ok()?.len())).max().unwrap_or(0)
+/// Returns the size of the largest snapshot in `dir`, and how much of the next one has been written.
+pub(crate) fn snapshot_sizes(dir: &Path) -> (u64, u64) {
+    let largest_of = |extensions: &[&str]| {
+        let files = fs::read_dir(dir).into_iter().flatten().flatten();
+        let named =
+            files.filter(|file| extensions.iter().any(|it| file.path().extension() == Some(it.as_ref())));
+        named.filter_map(|file| Some(file.metadata().ok()?.len())).max().unwrap_or(0)
+    };
+    (largest_of(&["snapshot"]), largest_of(&["taking", "receiving"]))
 }

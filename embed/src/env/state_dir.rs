@@ -31,16 +31,30 @@ pub(crate) const DAMAGED: &str = "quorate.damaged";
 /// This file exists from the creation of the database, or from an import, until the next checkpoint is durable.
 pub(crate) const UNFINISHED: &str = "quorate.unfinished";
 
+/// The one file that tables have.
+pub(crate) const TABLES: &str = "tables";
+
+/// What a node keeps in the subdirectory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Contents {
+    /// The subdirectory may be the application's.
+    Nothing,
+    /// Any files.
+    Database,
+    Tables,
+}
+
 #[derive(Debug)]
 pub(crate) struct Subdirectory {
+    contents: Contents,
     parent: PathBuf,
     path: PathBuf,
     runtime: Handle,
 }
 
 impl Subdirectory {
-    pub(crate) fn of(dir: &Path) -> Self {
-        Self { parent: dir.to_owned(), path: dir.join(STATE), runtime: Handle::current() }
+    pub(crate) fn of(dir: &Path, contents: Contents) -> Self {
+        Self { contents, parent: dir.to_owned(), path: dir.join(STATE), runtime: Handle::current() }
     }
 
     fn aside(&self, reason: &str, is_other_volume: bool) -> PathBuf {
@@ -53,21 +67,21 @@ impl Subdirectory {
 }
 
 /// Returns whether the data directory `dir` has a state that is not known to be unusable.
-pub(crate) fn has_state(dir: &Path) -> bool {
+pub(crate) fn has_state(dir: &Path, contents: Contents) -> bool {
     let state = dir.join(STATE);
-    let has_files = list(&state).is_ok_and(|names| !names.is_empty());
+    let has_files = list(dir, contents).is_ok_and(|names| !names.is_empty());
     has_files && !state.join(DAMAGED).exists() && !state.join(UNFINISHED).exists()
 }
 
 /// Moves the state in `dir` into the directory `to`, and returns whether there was one. An unfinished one stays, to
 /// be deleted.
-pub(crate) fn set_aside(dir: &Path, to: &Path) -> io::Result<bool> {
+pub(crate) fn set_aside(dir: &Path, contents: Contents, to: &Path) -> io::Result<bool> {
     let has_state = dir.join(STATE).try_exists()? && !dir.join(STATE).join(UNFINISHED).try_exists()?;
     if has_state && is_other_volume(dir)? {
         let name = to.file_name().unwrap_or_default().to_string_lossy();
-        let has_files = !list(&dir.join(STATE))?.is_empty();
+        let has_files = !list(dir, contents)?.is_empty();
         if has_files {
-            move_files(&dir.join(STATE), &dir.join(STATE).join(format!("{KEPT}{name}")))?;
+            move_files(dir, contents, &dir.join(STATE).join(format!("{KEPT}{name}")))?;
         }
         return Ok(has_files);
     }
@@ -81,25 +95,46 @@ pub(crate) fn set_aside(dir: &Path, to: &Path) -> io::Result<bool> {
     Ok(has_state)
 }
 
+/// Fails if `state` is a link to nothing.
+pub(crate) fn check_link(state: &Path) -> io::Result<()> {
+    let Ok(target) = fs::read_link(state) else { return Ok(()) };
+    if state.try_exists()? {
+        return Ok(());
+    }
+
+    let why = format!(
+        "it is a link to {}, which does not exist; mount that volume, or create the directory",
+        target.display()
+    );
+    Err(io::Error::new(io::ErrorKind::NotFound, why))
+}
+
 /// Returns whether the state of the data directory `dir` is a link or a mount point.
 fn is_other_volume(dir: &Path) -> io::Result<bool> {
     let state = fs::symlink_metadata(dir.join(STATE))?;
     Ok(state.is_symlink() || state.dev() != fs::metadata(dir)?.dev())
 }
 
-/// Returns the names of the current state's files.
-fn list(state: &Path) -> io::Result<Vec<String>> {
-    let names = fs::read_dir(state)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+/// Returns the names of the current state's files in the data directory `dir`.
+fn list(dir: &Path, contents: Contents) -> io::Result<Vec<String>> {
+    let names =
+        fs::read_dir(dir.join(STATE))?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
     let mut names = names.collect::<io::Result<Vec<_>>>()?;
     names.retain(|name| !name.starts_with(KEPT) && name != LOST_AND_FOUND);
+
+    // Another volume may hold other files too, which must be neither moved nor deleted.
+    if contents == Contents::Tables && is_other_volume(dir)? {
+        names.retain(|name| [TABLES, DAMAGED, UNFINISHED].contains(&&**name));
+    }
     Ok(names)
 }
 
 /// Moves the state's files to `to`. Its marks go last, so that a crash leaves no part that looks usable.
-fn move_files(state: &Path, to: &Path) -> io::Result<()> {
+fn move_files(dir: &Path, contents: Contents, to: &Path) -> io::Result<()> {
+    let state = &dir.join(STATE);
     create(to)?;
     let (marks, files): (Vec<_>, Vec<_>) =
-        list(state)?.into_iter().partition(|name| [DAMAGED, UNFINISHED].contains(&&**name));
+        list(dir, contents)?.into_iter().partition(|name| [DAMAGED, UNFINISHED].contains(&&**name));
 
     for names in [files, marks] {
         names.iter().try_for_each(|name| fs::rename(state.join(name), to.join(name)))?;
@@ -123,23 +158,14 @@ impl StateDir for Subdirectory {
     }
 
     fn lock(&self) -> io::Result<Box<dyn Any + Send + Sync>> {
-        if let Ok(target) = fs::read_link(&self.path)
-            && !self.path.try_exists()?
-        {
-            let why = format!(
-                "it is a link to {}, which does not exist; mount that volume, or create the directory",
-                target.display()
-            );
-            return Err(io::Error::new(io::ErrorKind::NotFound, why));
-        }
-
+        check_link(&self.path)?;
         create(&self.path)?;
         sync(&self.parent)?;
         Ok(Box::new(RedbStore::lock_directory(&self.path).map_err(io::Error::other)?))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        list(&self.path)
+        list(&self.parent, self.contents)
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
@@ -162,7 +188,7 @@ impl StateDir for Subdirectory {
         }
 
         if is_other_volume {
-            move_files(&self.path, &aside)?;
+            move_files(&self.parent, self.contents, &aside)?;
         } else {
             fs::rename(&self.path, &aside)?;
             sync(&self.parent)?;

@@ -6,7 +6,7 @@
 //!   then agrees with the one before it.
 //! - In a value that has a list whose order changes with each decoding, the order of lists does not count.
 
-use std::{any::type_name, collections::BTreeMap};
+use std::{any::type_name, collections::BTreeMap, mem};
 
 use serde::{Serialize, de::DeserializeOwned};
 use smallvec::SmallVec;
@@ -90,7 +90,8 @@ fn is_default<V: Serialize + DeserializeOwned>(
         renamed[at + field.len() - 1] = 0;
     }
 
-    let is_equal = |copy: V| Fingerprint::of(&copy).ok() == Fingerprint::of(value).ok();
+    let is_equal =
+        |copy: V| Fingerprint::ignoring_order(&copy).ok() == Fingerprint::ignoring_order(value).ok();
     renamed != encoded && codec::decode(&renamed).is_ok_and(is_equal)
 }
 
@@ -104,11 +105,14 @@ struct Survey {
     open: SmallVec<[Frame; 8]>,
     /// The name of the last field that has begun.
     field: SmallVec<[u8; 32]>,
+    /// The next map is a struct with flattened fields.
+    is_flattened: bool,
 }
 
 struct Frame {
     group: Group,
-    /// The hash of the fields, positions and variants that lead to the group.
+    /// The hash of the fields, positions and variants that lead to the group. In a struct, its names so far are added,
+    /// which tell the variants of an untagged enum apart.
     path: u64,
     /// The number of parts so far. The name of a field is a part too.
     parts: u64,
@@ -121,10 +125,15 @@ impl Survey {
         Some(mix_bytes(places, type_name.as_bytes()))
     }
 
+    fn add_name(&mut self, name: &str) {
+        if let Some(frame) = self.open.last_mut() {
+            frame.path = mix_bytes(frame.path, name.as_bytes());
+        }
+    }
+
     /// Returns the path of the next part.
     fn path(&self) -> u64 {
         match self.open.last() {
-            Some(Frame { group: Group::Struct(_), path, .. }) => mix_bytes(*path, &self.field),
             Some(Frame { group: Group::Variant { name, .. }, path, .. }) => mix_bytes(*path, name.as_bytes()),
             Some(Frame { group: Group::Tuple(_), path, parts }) => mix(*path, *parts),
             Some(Frame { path, .. }) => mix(*path, u64::MAX),
@@ -134,12 +143,17 @@ impl Survey {
 }
 
 impl Visitor for Survey {
+    fn announce_flattened(&mut self) {
+        self.is_flattened = true;
+    }
+
     #[inline]
     fn visit(&mut self, token: Token<'_>) -> Result<(), Error> {
         let parts_of_struct =
             self.open.last().filter(|it| matches!(it.group, Group::Struct(_))).map(|it| it.parts);
         match token {
             Token::Open(group) => {
+                let group = if mem::take(&mut self.is_flattened) { Group::Struct("") } else { group };
                 self.open.push(Frame { group, path: self.path(), parts: 0 });
                 return Ok(());
             }
@@ -152,8 +166,10 @@ impl Visitor for Survey {
             }
             Token::Str(name) if parts_of_struct.is_some_and(|parts| parts.is_multiple_of(2)) => {
                 self.field = name.as_bytes().into();
+                self.add_name(name);
             }
             Token::UnitVariant { name, .. } if parts_of_struct.is_some() => {
+                self.add_name(name);
                 let found = (String::from_utf8_lossy(&self.field).into_owned(), name);
                 if !self.variants.contains(&found) {
                     self.variants.push(found);
@@ -233,5 +249,24 @@ mod tests {
         assert_eq!(hashes.len(), 1);
         assert_ne!(hash(&Tags::from(vec![1, 2])), hash(&Tags::from(vec![1, 3])));
         assert_ne!(hash(&vec![1, 2]), hash(&vec![2, 1]));
+
+        #[derive(Serialize, Deserialize)]
+        struct Lists {
+            queue: Vec<u8>,
+            tags: Tags,
+        }
+
+        #[derive(Serialize, Deserialize)]
+        struct Flat {
+            #[serde(flatten)]
+            lists: Lists,
+        }
+
+        // What a hasher has learned about one field must not decide for another.
+        let flat = |queue, tags: Vec<u8>| Flat { lists: Lists { queue, tags: Tags::from(tags) } };
+        let mut hasher = RowHasher::default();
+        for value in [flat(vec![1, 2], vec![]), flat(vec![], vec![1, 2])] {
+            assert_eq!(hasher.hash(&value, &codec::encode(&value).unwrap(), true), hash(&value));
+        }
     }
 }

@@ -50,6 +50,9 @@ pub(super) enum Group {
 /// Receives the tokens of a value.
 pub(super) trait Visitor {
     fn visit(&mut self, token: Token<'_>) -> Result<(), Error>;
+
+    /// Precedes a map of unknown length, which is how serde presents a struct with flattened fields.
+    fn announce_flattened(&mut self) {}
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -212,7 +215,10 @@ impl<V: Visitor + ?Sized> Serializer for &mut Walker<'_, V> {
         self.open(Group::Variant { of, name })?.open(Group::Tuple(""))
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Self, Error> {
+    fn serialize_map(self, len: Option<usize>) -> Result<Self, Error> {
+        if len.is_none() {
+            self.visitor.announce_flattened();
+        }
         self.open(Group::Map)
     }
 

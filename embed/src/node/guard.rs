@@ -88,8 +88,10 @@ impl SnapshotGuard for Guard {
         Index(obsolete.max(self.obsolete.load(Relaxed)))
     }
 
-    fn is_short_of_space(&self) -> bool {
-        self.monitor.is_space_low.get()
+    fn max_held_bytes(&self) -> Option<u64> {
+        // Enough for a peer that restarts. It would otherwise need a snapshot, for which there is no room.
+        const HELD_ON_FULL_DISK: u64 = 4 << 20;
+        self.monitor.is_space_low.get().then_some(HELD_ON_FULL_DISK)
     }
 
     fn leave_room(&self, state: Box<dyn Frozen>) -> Box<dyn Frozen> {

@@ -36,6 +36,11 @@ impl NodeShared {
 
     /// Returns the other members whose snapshot this node may store without restoring it.
     pub(super) async fn snapshot_sources(&self) -> Vec<NodeId> {
+        // A hand-written state machine has no version, so nothing shows that it can read another's snapshot.
+        if !self.kind.is_typed() {
+            return Vec::new();
+        }
+
         let confirmed = self.monitor.standing().count.as_ref().map(|count| count.confirmed.clone());
 
         // If most voters abstain, nothing shows that they have the state that this node has hashed.

@@ -74,6 +74,36 @@ impl NodeShared {
         }
     }
 
+    /// Replaces tables whose damage nothing has needed yet. They serve until a peer's have arrived. Never returns.
+    pub(super) async fn repair_idle_damage(&self) {
+        let monitor = &self.monitor;
+        loop {
+            monitor.until(|_| monitor.has_idle_damage.get().then_some(())).await;
+
+            for attempt in (1_u32..).take_while(|_| monitor.has_idle_damage.get()) {
+                // Any other repair ends this damage too.
+                if !monitor.is_withdrawn.get() {
+                    tokio::select! {
+                        biased;
+                        () = self.avoid_leadership() => {}
+                        () = self.fetch_intact_state() => {}
+                    }
+                }
+
+                // If the peers are damaged too, each attempt costs them part of a snapshot.
+                sleep(self.policy.tick * attempt.min(MAX_ATTEMPTS_COUNTED).pow(2)).await;
+            }
+        }
+    }
+
+    async fn fetch_intact_state(&self) {
+        self.move_past_own_snapshot().await;
+        let confirmed = Index(self.monitor.standing().confirmed());
+        if let Err(error) = self.raft.replace_state(self.sources(), confirmed).await {
+            warn!(node = %self.raft.id(), %error, "no peer has sent a state to replace the damaged one");
+        }
+    }
+
     async fn until_caught_up_or_stuck(&self) {
         loop {
             let applied = self.raft.progress().borrow().applied;

@@ -47,6 +47,8 @@ struct Measurement {
     log: Space,
     state: Space,
     largest_snapshot: u64,
+    /// How much of the next one has been written.
+    partial_snapshot: u64,
 }
 
 impl Meter {
@@ -60,7 +62,7 @@ impl Meter {
 
     async fn measure(&self) -> Option<Measurement> {
         let Self::Directory(dir) = self.clone() else {
-            return self.log_space().map(|log| Measurement { log, state: log, largest_snapshot: 0 });
+            return self.log_space().map(Measurement::of);
         };
 
         let measure = move || {
@@ -68,7 +70,8 @@ impl Meter {
             space::tend_reserve_file(&dir, log, true);
 
             let state = Space::of(&dir.join(STATE)).unwrap_or(log);
-            Some(Measurement { log, state, largest_snapshot: space::largest_snapshot(&dir) })
+            let (largest_snapshot, partial_snapshot) = space::snapshot_sizes(&dir);
+            Some(Measurement { log, state, largest_snapshot, partial_snapshot })
         };
         spawn_blocking(measure).await.ok()?
     }
@@ -84,6 +87,10 @@ enum Level {
 }
 
 impl Measurement {
+    const fn of(space: Space) -> Self {
+        Self { log: space, state: space, largest_snapshot: 0, partial_snapshot: 0 }
+    }
+
     /// Returns by how much the state can still grow, before the reserve.
     const fn room(self, usage: Usage) -> u64 {
         (self.state.free + usage.reusable).saturating_sub(usage.needed)
@@ -132,12 +139,16 @@ impl NodeShared {
         }
     }
 
-    fn usage(&self, Measurement { largest_snapshot, .. }: Measurement) -> Usage {
+    fn usage(&self, Measurement { largest_snapshot, partial_snapshot, .. }: Measurement) -> Usage {
         if self.kind.is_on_disk() {
             return self.monitor.usage();
         }
         // The log can only be compacted if another snapshot fits.
-        Usage { bytes: largest_snapshot, needed: largest_snapshot, reusable: 0 }
+        Usage {
+            bytes: largest_snapshot,
+            needed: largest_snapshot.saturating_sub(partial_snapshot),
+            reusable: 0,
+        }
     }
 
     fn show_level(&self, level: Level, former: Level, measurement: Measurement) {
@@ -233,7 +244,7 @@ mod tests {
 
     fn level(free: u64, usage: Usage, former: Level) -> Level {
         let space = Space { free: free * MIB, capacity: 1 << 40 };
-        Measurement { log: space, state: space, largest_snapshot: 0 }.level(usage, former)
+        Measurement::of(space).level(usage, former)
     }
 
     #[test]

@@ -47,6 +47,7 @@ pub(super) const TASKS: &[Task] = &[
     ("forgets failed steps", |node| Box::pin(node.forget_the_past())),
     ("shrinks the log", |node| Box::pin(node.shrink_log())),
     ("scrubs the tables", |node| Box::pin(node.keep_up_tables())),
+    ("repairs what the scrubbing finds", |node| Box::pin(node.repair_idle_damage())),
 ];
 
 impl NodeShared {

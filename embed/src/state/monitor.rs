@@ -65,6 +65,8 @@ pub(crate) struct Monitor {
     pub(crate) has_unknown_variants: Flag,
     /// The tables are damaged, and must be replaced by a peer's.
     pub(crate) is_damaged: Flag,
+    /// They are, but only in pages that no command or read has needed, so they still serve.
+    pub(crate) has_idle_damage: Flag,
     /// This node's disk is full, apart from a reserve.
     pub(crate) is_space_low: Flag,
     /// The log says so of some voter.
@@ -224,8 +226,9 @@ impl Monitor {
     /// Withdraws a damaged state, so that the node replaces it.
     pub(crate) fn report_damage(&self) {
         self.update_standing(|standing| {
-            self.is_damaged.set(true);
+            // In this order, because the replica skips entries once it sees the damage.
             self.is_withdrawn.set(true);
+            self.is_damaged.set(true);
             standing.depart(standing.confirmed(), false, Cause::Damage);
         });
     }

@@ -102,7 +102,7 @@ impl Summary {
         match (tables.get_mut(table), new) {
             (Some(entry), Some(_)) => entry.len += 1,
             (Some(Entry { len: 2.., .. }), None) => {
-                tables.get_mut(table).into_iter().for_each(|it| it.len -= 1)
+                tables.get_mut(table).into_iter().for_each(|it| it.len -= 1);
             }
             // An empty table may get other types.
             (_, None) => drop(tables.remove(table)),
@@ -190,6 +190,9 @@ pub(super) struct Types {
     kind: String,
     #[prost(string, repeated, tag = "5")]
     names: Vec<String>,
+    /// The table is an index that refuses a second row with the same value.
+    #[prost(bool, tag = "6")]
+    is_unique: bool,
 }
 
 impl Types {
@@ -201,7 +204,12 @@ impl Types {
             key: parts::parts_of::<K>(),
             kind: outline.kind.to_owned(),
             names: outline.names.iter().map(ToString::to_string).collect(),
+            is_unique: false,
         }
+    }
+
+    pub(super) fn of_unique_index<I: Key>() -> Self {
+        Self { is_unique: true, ..Self::of::<I, ()>() }
     }
 
     /// Names the table and the key of a row.
@@ -218,6 +226,9 @@ impl Types {
 
     fn check_keys(&self, own: &Self) -> Result<(), String> {
         match &self.sample {
+            _ if self.are_known && self.is_unique != own.is_unique => {
+                Err(format!("it was created as {}unique", if self.is_unique { "" } else { "not " }))
+            }
             _ if self.are_known => parts::check_fit(&self.key, &own.key),
             Some(key) if parts::print(&own.key, key).is_none() => {
                 Err(format!("its keys are not {}", parts::type_name(&own.key)))

@@ -19,9 +19,15 @@ pub(super) fn check(view: &View, all_rows: bool) -> Result<(), StateError> {
     Ok(())
 }
 
+/// Checks only that the tables have the declared indexes, which holds before a migration too.
+pub(super) fn check_indexes(view: &View) -> Result<(), StateError> {
+    let mut tables = view.declared.unwrap_or_default().iter().map(|table| table.schema());
+    tables.try_for_each(|table| view.check_indexes(table, &table.prefix()))
+}
+
 fn check_table(view: &View, table: &Schema, limit: usize) -> Result<(), StateError> {
     let name = table.prefix();
-    view.check_table(table, &name, false)?;
+    view.check_table(table, &name)?;
     view.check_indexes(table, &name)?;
 
     let mut rows = RawScan::of_prefix(view, name);

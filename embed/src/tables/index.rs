@@ -82,6 +82,7 @@ impl<I: Key, V> Index<I, V> {
     pub const fn unique(name: &'static str, key_of: fn(&V) -> I) -> Self {
         let mut index = Self::new(name, key_of);
         index.definition.is_unique = true;
+        index.definition.describe = Types::of_unique_index::<I>;
         index
     }
 
@@ -198,7 +199,7 @@ impl View {
         let unusable =
             |why: &str| misfit(format_args!("the index `{name}` of the table `{}` {why}", table.name));
 
-        self.check_table(table, &table.prefix(), false)?;
+        self.check_table(table, &table.prefix())?;
         let listed = table.indexes().find(|listed| listed.definition().name == name);
         let listed = listed.ok_or_else(|| unusable("is not in its definition. Add it with `indexed_by`"))?;
         if !listed.definition().exists_at(self.version) {

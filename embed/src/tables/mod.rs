@@ -95,7 +95,9 @@
 //! | Widen a number in a value | |
 //! | Give a key a [type of its own](key!) | That is stored alike |
 //!
-//! An enum field's default is part of the row's hash, so do not add or change it once rows have that field.
+//! An enum field's default is part of the row's hash, so do not add or change it once rows have that field. A new
+//! enum field needs a new version if its struct is flattened or denies unknown fields, or if the row has a required field
+//! with the same name. Without one, the release does not start.
 //!
 //! # Upgrades
 //!

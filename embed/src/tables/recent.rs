@@ -134,6 +134,7 @@ pub(super) fn replay<S: TableService>(current: &View) -> Result<(), StateError> 
     let mut expected = View::on(stored.clone());
     expected.declared = current.declared;
     let mut tx = Tx::over(expected.copy(), Rules::default());
+    tx.view.is_cancelled.clone_from(&current.is_cancelled);
     for StoredChange { key, row } in steps.iter().flat_map(|step| &step.replaced).rev() {
         tx.write(key[..].into(), row.as_deref().map(Raw::from))?;
     }

@@ -127,7 +127,6 @@ impl<S: TableService> Engine for Rows<S> {
     fn apply(&mut self, command: S::Command, cx: &mut Context<Tables<S>>) -> Result<Self::Reply, StateError> {
         // A timer cannot be repeated, so it must not be refused.
         self.tx.rules.refuses_growth = self.is_out_of_space && !self.is_timer;
-        self.tx.rules.is_migrating = false;
         self.tx.view.version = Some(cx.version());
 
         let mut context = cx.begin_recorded();
@@ -159,7 +158,7 @@ impl<S: TableService> Engine for Rows<S> {
 
     fn migrate(&mut self, version: u32, cx: &mut Context<Tables<S>>) -> Result<(), StateError> {
         self.tx.rules.refuses_growth = false;
-        self.tx.rules.is_migrating = true;
+        self.tx.view.is_migrating = true;
         self.recent.forget();
 
         // `migrate` comes first, so that it can remove the duplicates that a new unique index would refuse.
@@ -174,6 +173,7 @@ impl<S: TableService> Engine for Rows<S> {
             Ok::<(), Infallible>(())
         });
         cx.end(result.is_ok());
+        self.tx.view.is_migrating = false;
 
         // A migration has no proposer, and cannot be left out.
         result.map(drop).map_err(|error| match error.downcast_ref() {
@@ -310,7 +310,10 @@ impl<S: TableService> Managed for Rows<S> {
     fn check(&mut self, check: Check, is_cancelled: Arc<Flag>) -> Result<(), StateError> {
         self.tx.view.is_cancelled = Some(is_cancelled);
         let checked = match check {
-            Check::RecentSteps => recent::replay::<S>(&self.tx),
+            Check::RecentSteps => {
+                declared::check_indexes(&self.tx).and_then(|()| recent::replay::<S>(&self.tx))
+            }
+            Check::Indexes => declared::check_indexes(&self.tx),
             Check::SomeRows => declared::check(&self.tx, false),
             Check::AllRows => declared::check(&self.tx, true),
         };

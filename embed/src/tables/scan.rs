@@ -185,7 +185,7 @@ impl<'a> RawScan<'a> {
         match (gap_from, direction) {
             (Some(from), Direction::Forward) => view.note_gap(from, near.clone()),
             (Some(from), Direction::Backward) => {
-                view.note_gap(if is_found { after(near) } else { near.clone() }, from)
+                view.note_gap(if is_found { after(near) } else { near.clone() }, from);
             }
             (None, _) => {}
         }

@@ -135,7 +135,7 @@ impl StateDir for Small {
 }
 
 fn try_open(dir: &tempfile::TempDir) -> Result<Rows<Writes>, quorate_core::StateError> {
-    let dir = Arc::new(Small(Subdirectory::of(dir.path())));
+    let dir = Arc::new(Small(Subdirectory::of(dir.path(), crate::env::state_dir::Contents::Tables)));
     dir.lock().unwrap();
 
     let mut rows = Rows::open(dir, 1 << 20)?;

@@ -63,8 +63,6 @@ pub(super) struct Rules {
     pub(super) is_past_gate: bool,
     /// A voter's disk is nearly full.
     pub(super) refuses_growth: bool,
-    /// A migration may give rows another type.
-    pub(super) is_migrating: bool,
 }
 
 enum Undo {
@@ -151,12 +149,12 @@ impl Tx {
     /// Sets or removes a row, with its entries in indexes. Returns whether the key had one.
     fn change(&mut self, table: &Schema, key: &[u8], new: Option<Raw>) -> Result<bool, StateError> {
         let name = key::split(key).0;
-        self.check_table(table, name, self.rules.is_migrating)?;
+        self.check_table(table, name)?;
         self.check_indexes(table, name)?;
 
         // A row that this release would misread must not be replaced unnoticed either.
         let old = self.row(key)?;
-        if let Some(old) = old.as_ref().filter(|_| new.is_some() && !self.rules.is_migrating) {
+        if let Some(old) = old.as_ref().filter(|_| new.is_some() && !self.is_migrating) {
             (table.check_row)(key, old).map_err(|why| self.misfit_row(key, &why))?;
         }
 
@@ -174,7 +172,7 @@ impl Tx {
 
     fn remove_between(&mut self, table: &Schema, (start, end): Bounds) -> Result<u64, StateError> {
         let name = table.prefix();
-        self.check_table(table, &name, self.rules.is_migrating)?;
+        self.check_table(table, &name)?;
         self.check_indexes(table, &name)?;
 
         if table.indexes().next().is_some() {

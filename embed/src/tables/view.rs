@@ -41,6 +41,8 @@ pub struct View {
     /// The version of the state, and the tables that the release declares. `None` in a unit test.
     pub(super) version: Option<u32>,
     pub(super) declared: Option<&'static [&'static dyn AnyTable]>,
+    /// A migration may give rows another type, so a table may hold both meanwhile.
+    pub(super) is_migrating: bool,
     /// Set once nobody waits for the read that uses this view.
     pub(super) is_cancelled: Option<Arc<Flag>>,
     /// A range in which a scan has found many removed rows, and no other.
@@ -133,7 +135,7 @@ impl View {
     }
 
     fn scan<'a, K: Key, V: DeserializeOwned>(&self, table: Table<K, V>, rows: RawScan<'a>) -> Scan<'a, K, V> {
-        self.check(self.check_table(&table.schema, &table.schema.prefix(), false));
+        self.check(self.check_table(&table.schema, &table.schema.prefix()));
         Scan::new(rows, None, table.read)
     }
 
@@ -150,8 +152,8 @@ impl View {
     // ---- rows without types ----
 
     /// Checks a definition against what the table with the encoded `name` has recorded.
-    pub(super) fn check_table(&self, table: &Schema, name: &[u8], keys_only: bool) -> Result<(), StateError> {
-        self.summary.check_types(name, table.describe, keys_only).map_err(|why| {
+    pub(super) fn check_table(&self, table: &Schema, name: &[u8]) -> Result<(), StateError> {
+        self.summary.check_types(name, table.describe, self.is_migrating).map_err(|why| {
             misfit(format_args!(
                 "the table `{}` has other types: {why}. No two tables may have the same name, and other types need a \
                  new table",
@@ -161,7 +163,7 @@ impl View {
     }
 
     fn checked_row(&self, table: &Schema, key: &[u8]) -> Result<Option<Raw>, StateError> {
-        self.check_table(table, key::split(key).0, false)?;
+        self.check_table(table, key::split(key).0)?;
         self.row(key)
     }
 

@@ -168,7 +168,7 @@ async fn tables_refuse_growth_and_take_removals() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_node_holds_no_log_for_a_peer_and_writes_no_snapshot_that_would_fill_it() {
+async fn a_full_node_holds_little_log_for_a_peer_and_writes_no_snapshot_that_would_fill_it() {
     let disks = Disks::new();
     let mut cluster = tables(&disks).await;
     let position = cluster.leader().await;
@@ -180,6 +180,12 @@ async fn a_full_node_holds_no_log_for_a_peer_and_writes_no_snapshot_that_would_f
     leader.propose(Command::Add(1)).await.unwrap().unwrap();
 
     disks.set(position, 20);
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    assert!(leader.raft().status().await.unwrap().raft.base.index < written, "a short lag is held");
+
+    for _ in 0..10 {
+        leader.propose(Command::Remove(vec![u64::MAX; 50_000])).await.unwrap().unwrap();
+    }
     until(async || leader.raft().status().await.unwrap().raft.base.index >= written).await;
 
     let error = leader.raft().snapshot().await.unwrap_err();

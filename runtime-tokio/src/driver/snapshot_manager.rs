@@ -345,8 +345,8 @@ impl SnapshotManager {
         if self.compaction.log.base() < self.obsolete_through() {
             rules.keep_entries = 0;
         }
-        if self.guard.get().is_some_and(|guard| guard.is_short_of_space()) {
-            rules.hold_bytes = 0;
+        if let Some(limit) = self.guard.get().and_then(|guard| guard.max_held_bytes()) {
+            rules.hold_bytes = rules.hold_bytes.min(limit);
         }
 
         let is_transferring = self.compaction.is_holding_log();

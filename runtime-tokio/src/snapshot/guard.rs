@@ -28,9 +28,9 @@ pub trait SnapshotGuard: Send + Sync + 'static {
         Index(0)
     }
 
-    /// Returns whether the disk is so full that the log must not be held for peers that lag (decision 58).
-    fn is_short_of_space(&self) -> bool {
-        false
+    /// Returns how much log may be held for peers that lag, if the disk is too full for the usual amount (decision 58).
+    fn max_held_bytes(&self) -> Option<u64> {
+        None
     }
 
     /// Wraps a state that is about to become a snapshot, so that writing it fails before the disk is full.

@@ -421,8 +421,10 @@ impl Group {
         let mut kept = self.published.iter().rev().filter(sure).map(|(at, _)| *at);
         let Some(newest) = kept.next() else { return Vec::new() };
         if newest.0 < self.base.index {
-            // The log depends on one of the snapshots that are not known to belong to it.
-            return Vec::new();
+            // The log depends on one of the snapshots that are not known to belong to it, and that one counts as kept.
+            let is_covered = self.newest().is_some_and(|index| index >= self.base.index);
+            let older = std::iter::once(newest).chain(kept).skip(keep.saturating_sub(1));
+            return if is_covered { older.collect() } else { Vec::new() };
         }
         let oldest = kept.take(keep.saturating_sub(1)).last().unwrap_or(newest);
         // Later snapshots may be about to be installed. An earlier damaged one is useless, and would make
@@ -512,7 +514,10 @@ mod tests {
         assert_eq!(goes(5, &[(5, Taken), (9, Received)], 1), []);
         assert_eq!(goes(5, &[(5, Taken), (8, Received), (9, Received)], 1), []);
         // Only received snapshots cover the base, so one of them must belong to the log.
-        assert_eq!(goes(7, &[(5, Taken), (8, Received), (9, Received)], 1), []);
+        assert_eq!(goes(7, &[(5, Taken), (8, Received), (9, Received)], 1), [5]);
+        assert_eq!(goes(7, &[(5, Taken)], 1), []);
+        // A leader that fetches its snapshots keeps some entries before each.
+        assert_eq!(goes(7, &[(3, Received), (5, Received), (8, Received)], 2), [3]);
         assert_eq!(goes(8, &[(5, Taken), (8, Received), (9, Received)], 1), [5]);
     }
 

@@ -16,7 +16,7 @@ use crate::{
     env::{
         Random as _, SystemRandom,
         backup_file::is_application,
-        state_dir::{DAMAGED, STATE, has_state},
+        state_dir::{Contents, DAMAGED, STATE, check_link, has_state},
     },
     error::{Error, Result},
     replica::{Control, is_own_entry},
@@ -81,13 +81,16 @@ impl Recovery {
             )));
         }
         let newest = group.snapshots.iter().rev().filter(|it| it.published).find_map(|it| it.info.as_ref());
-        if group.base != LogId::ZERO && newest.is_some_and(SnapshotInfo::is_marker) && !has_state(&dir) {
+        if group.base != LogId::ZERO
+            && newest.is_some_and(SnapshotInfo::is_marker)
+            && !has_state(&dir, Contents::Database)
+        {
             return Err(at(
                 &"the node's state on disk is missing or damaged, and its log is no longer complete: nothing \
                 was changed. Use another surviving node, or restore a backup",
             ));
         }
-        if has_state(&dir) {
+        if has_state(&dir, Contents::Database) {
             verify_state(&dir).map_err(|problem| {
                 Error::Backup(format!(
                     "{problem}: nothing was changed. Use another surviving node, or restore a backup"
@@ -164,12 +167,13 @@ impl Recovery {
 /// What is wrong with them.
 pub fn verify_state(dir: &Path) -> Result<(), String> {
     let state = dir.join(STATE);
+    check_link(&state).map_err(|error| format!("{}: {error}", state.display()))?;
     if state.join(DAMAGED).exists() {
         return Err(format!("the node has found the state in {} damaged", state.display()));
     }
 
     // The next start deletes an unfinished state.
-    let verified = if has_state(dir) { verify_file(&state) } else { Ok(()) };
+    let verified = if has_state(dir, Contents::Database) { verify_file(&state) } else { Ok(()) };
     verified.map_err(|error| {
         let verdict = if error.is::<Damaged>() { "are damaged" } else { "cannot be read" };
         format!("the tables in {} {verdict}: {error}", state.display())

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use super::{
     Check, DiskMachine,
-    dir::{EngineDir, Rejected},
+    dir::{EngineDir, Opened, Rejected},
 };
 use crate::{
     error::{Error, Result, Stopped},
@@ -81,7 +81,8 @@ impl<E: Engine> DiskMachine<E> {
             return None;
         }
 
-        let mut copy = self.opened.scratch()?;
+        let mut current = self.opened.scratch()?;
+        let mut migrated = self.opened.scratch()?;
         let executor = self.executor.clone();
         let dir = self.opened.dir.clone();
 
@@ -89,13 +90,20 @@ impl<E: Engine> DiskMachine<E> {
             let cancel = CancelOnDrop::default();
             let is_cancelled = cancel.0.clone();
             let job = move || {
-                // The rehearsal reports a migration that fails, and the node then serves at the old version.
-                if switch.is_some_and(|switch| {
-                    rehearsal::migrate::<OnDisk<E>>(&executor, &mut copy, switch).is_err()
-                }) {
-                    return Ok(());
+                let run = |copy: &mut Opened<E>, check| {
+                    let managed = copy.engine.managed_mut();
+                    managed.map_or(Ok(()), |managed| managed.check(check, is_cancelled.clone()))
+                };
+                let Some(switch) = switch else { return run(&mut current, check) };
+
+                // The migration would drop an index that the release has merely forgotten.
+                run(&mut current, Check::Indexes)?;
+
+                // The rehearsal reports a migration that fails, and the node then serves the rows as they are.
+                match rehearsal::migrate::<OnDisk<E>>(&executor, &mut migrated, switch) {
+                    Ok(_) => run(&mut migrated, check),
+                    Err(_) => run(&mut current, check),
                 }
-                copy.engine.managed_mut().map_or(Ok(()), |managed| managed.check(check, is_cancelled))
             };
 
             let panicked = || Stopped::Incompatible { why: "checking its tables has panicked".into() };

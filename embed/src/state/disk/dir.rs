@@ -231,23 +231,63 @@ impl EngineDir {
     /// Handles the damage, if any, that the state has in pages which nothing has needed so far.
     pub(super) fn note_idle_damage(&self, damage: Option<String>) {
         let problems = &self.monitor.problems;
-        let Some(damage) = damage else { return problems.clear("idle", ProblemKind::Damaged) };
-        if self.can_repair() {
-            return drop(self.fail(&Damaged(damage).into()));
-        }
+        let Some(damage) = damage else {
+            if !self.monitor.has_idle_damage.get() {
+                problems.clear("idle", ProblemKind::Damaged);
+            }
+            return;
+        };
 
-        // Stopping would also take away the rows that are intact.
+        // Withdrawing the state would also take away the rows that are intact, and the peers may be damaged too.
         let what = format!("the state in {} is damaged: {damage}", self.files.path().display());
-        let advice = "The node stops if it needs those rows. Check the disk, and restore a backup";
+        let advice = if self.can_repair() {
+            "The node serves its other rows until it has a peer's state. Check the disk. If all members are damaged, \
+             restore a backup"
+        } else {
+            "The node stops if it needs those rows. Check the disk, and restore a backup"
+        };
         let problem = Problem::new(ProblemKind::Damaged, what, advice);
         if !problems.list().contains(&problem) {
             error!("{problem}");
         }
         problems.set("idle", problem);
+
+        if self.can_repair() {
+            self.monitor.update_standing(|_| self.monitor.has_idle_damage.set(true));
+        }
+    }
+
+    /// Handles damage that only a snapshot or a backup has met, and returns its text.
+    pub(super) fn fail_export(&self, error: &StateError) -> String {
+        if !self.can_repair() {
+            return self.fail(error).to_string();
+        }
+        self.note_idle_damage(Some(error.to_string()));
+        format!("the state is damaged: {error}")
+    }
+
+    /// Clears the reports of damage, once a peer's state has taken the place of this one.
+    pub(super) fn note_replaced(&self) -> Result<(), StateError> {
+        if self.files.list()?.iter().any(|name| name == DAMAGED) {
+            self.files.remove(DAMAGED)?;
+        }
+        self.monitor.is_damaged.set(false);
+
+        if self.monitor.has_idle_damage.get() {
+            self.monitor.has_idle_damage.set(false);
+            self.monitor.problems.clear("idle", ProblemKind::Damaged);
+
+            let what =
+                format!("the state in {} was found damaged, and replaced", self.files.path().display());
+            self.monitor.problems.note("repair", Problem::new(ProblemKind::Damaged, what, "Check the disk"));
+        }
+        Ok(())
     }
 
     fn can_repair(&self) -> bool {
-        let has_peers = self.monitor.standing().count.as_ref().is_some_and(|count| count.voters.len() > 1);
+        let is_peer = |id: &u64| *id != self.owner.node.0;
+        let has_peers =
+            self.monitor.standing().count.as_ref().is_some_and(|it| it.voters.iter().any(is_peer));
         self.is_managed.get() && has_peers
     }
 }

@@ -64,6 +64,8 @@ pub struct Usage {
 pub enum Check {
     /// Applies the last commands again.
     RecentSteps,
+    /// Compares the declared indexes with the stored ones.
+    Indexes,
     /// Reads rows as the types that the release declares.
     SomeRows,
     AllRows,

@@ -24,10 +24,7 @@ use super::{
     timeline::Timeline,
 };
 use crate::{
-    env::{
-        MachineContext, StateDir,
-        state_dir::{DAMAGED, UNFINISHED},
-    },
+    env::{MachineContext, StateDir, state_dir::UNFINISHED},
     error::Error,
     format::{
         markers::ON_DISK,
@@ -104,13 +101,7 @@ impl<E: Engine> DiskMachine<E> {
         self.opened.is_unfinished = true;
         self.is_dirty = true;
         self.opened.engine.import(input)?;
-
-        // A peer's state has taken the place of the damaged one.
-        let EngineDir { files, monitor, .. } = &*self.opened.dir;
-        if files.list()?.iter().any(|name| name == DAMAGED) {
-            files.remove(DAMAGED)?;
-        }
-        monitor.is_damaged.set(false);
+        self.opened.dir.note_replaced()?;
 
         self.publish_usage();
         self.executor.restore::<OnDisk<E>>(timeline);
@@ -214,7 +205,7 @@ impl Frozen for FrozenEngine {
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
         // Any other error may concern only the copy, such as a full disk.
         let report = |error: &StateError| match error.is::<Damaged>() {
-            true => self.dir.fail(error).to_string(),
+            true => self.dir.fail_export(error),
             false => error.to_string(),
         };
         let export = self.export.as_ref().map_err(report)?;

@@ -56,7 +56,7 @@ pub(crate) use opening::verify_file;
 pub(super) use run::{Run, RunCursor};
 pub(super) use stored::Stored;
 
-pub(super) const FILE: &str = "tables";
+pub(super) const FILE: &str = crate::env::state_dir::TABLES;
 
 /// The file keeps this many of the last steps, unless they are larger.
 pub(super) const MAX_RECENT_STEPS: usize = 1000;

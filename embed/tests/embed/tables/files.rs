@@ -91,6 +91,26 @@ async fn damage_that_nothing_reads_is_repaired_before_the_next_node_has_some() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn idle_damage_on_all_nodes_leaves_the_other_rows_available() {
+    let cluster = cluster(3).await;
+    append(cluster.node(0), 50).await;
+    for position in 0..3 {
+        until_compacted(cluster.node(position)).await;
+    }
+    (0..3).for_each(|position| damage_rows(&cluster.dir(position)));
+
+    for node in (0..3).map(|position| cluster.node(position)) {
+        until(async || has_problem(node, ProblemKind::Damaged).await).await;
+    }
+    tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+
+    for node in (0..3).map(|position| cluster.node(position)) {
+        assert_eq!(node.read(|view| view.len(ROWS)).await.unwrap(), 50);
+        assert!(has_problem(node, ProblemKind::Damaged).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_without_peers_reports_idle_damage_and_serves_its_other_rows() {
     let cluster = cluster(1).await;
     let node = cluster.node(0);
@@ -117,8 +137,11 @@ async fn a_state_that_is_a_link_stays_on_its_volume() {
     let error = cluster.restart([0]).await.unwrap_err().to_string();
     assert!(error.contains("unmounted, which does not exist"), "{error}");
 
+    assert!(quorate::backup::verify_state(&cluster.dir(0)).unwrap_err().contains("does not exist"));
+
     fs::remove_file(&state).unwrap();
     std::os::unix::fs::symlink(&target, &state).unwrap();
+    fs::write(target.join("notes.txt"), "not the node's").unwrap();
     let mishaps: [&dyn Fn(); 2] = [&|| fs::write(target.join("tables"), [7; 16 << 10]).unwrap(), &|| {
         fs::remove_file(state.with_file_name("quorate.store")).unwrap();
     }];
@@ -126,11 +149,14 @@ async fn a_state_that_is_a_link_stays_on_its_volume() {
         mishap();
         cluster.restart([0]).await.unwrap();
         assert_eq!(cluster.node(0).read(count).await.unwrap(), 3);
+        // A state without a checkpoint is not kept.
+        until_compacted(cluster.node(0)).await;
         cluster.stop(0).await;
 
         let with_tables =
             fs::read_dir(&target).unwrap().filter(|it| it.as_ref().unwrap().path().join("tables").exists());
         assert_eq!((state.is_symlink(), with_tables.count()), (true, kept));
+        assert!(target.join("notes.txt").exists());
     }
 }
 

@@ -59,6 +59,7 @@ fn every_write_maintains_the_indexes() {
 #[test]
 fn a_definition_that_would_leave_an_index_wrong_is_refused() {
     const CHANGED: Index<u8, User> = Index::new("age", |user| user.age / 10);
+    const UNIQUE: Index<u8, User> = Index::unique("age", |user| user.age);
     const LATE: Index<bool, User> = Index::new("adult", |user| user.age >= 18);
 
     let mut tx = Tx::default();
@@ -67,6 +68,7 @@ fn a_definition_that_would_leave_an_index_wrong_is_refused() {
     for (table, expected) in [
         (PLAIN.indexed_by(&BY_EMAIL), "lacks its index `users.age`"),
         (PLAIN.indexed_by(&BY_EMAIL).indexed_by(&CHANGED), "its function has changed"),
+        (PLAIN.indexed_by(&BY_EMAIL).indexed_by(&UNIQUE), "it was created as not unique"),
         (USERS.indexed_by(&LATE), "the index `adult` of the table `users` has not been built"),
     ] {
         let text = failure(&mut tx, |tx| tx.insert(table, 1, user("ada", 70)));
