@@ -121,6 +121,7 @@ mod catalog;
 mod declared;
 mod export;
 mod index;
+#[macro_use]
 mod key;
 mod layer;
 mod merge;
@@ -143,7 +144,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::state::{Context, OnDisk};
 
 #[doc(inline)]
-pub use crate::__tables_key as key;
+pub use __tables_key as key;
 pub use index::Index;
 pub use key::{AsKey, Key, Prefix};
 #[doc(hidden)]

@@ -4,6 +4,7 @@
 //! end it. A tuple is its parts, one after another. A variant is its position in one byte, and its contents. A time is
 //! its seconds and nanoseconds. A stored key starts with the table's name, as a string.
 
+#[macro_use]
 mod custom;
 pub(super) mod parts;
 
