@@ -110,13 +110,9 @@ impl SnapshotGuard for Guard {
         (is_large && self.policy.stops && self.monitor.confirms()).then(|| large_state::turn_length(bytes))
     }
 
-    fn wait_for_turn(&self, length: Duration) -> BoxFuture<()> {
+    fn time_until_turn(&self, length: Duration) -> Duration {
         let node = self.node.get().and_then(Weak::upgrade);
-        Box::pin(async move {
-            if let Some(node) = node {
-                node.wait_for_turn(length).await;
-            }
-        })
+        node.map_or(Duration::ZERO, |node| node.time_until_turn(length))
     }
 
     fn snapshot_sources(&self) -> BoxFuture<Vec<NodeId>> {

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use quorate_core::NodeId;
-use tokio::time::sleep;
 
 use super::shared::NodeShared;
 
@@ -20,9 +19,9 @@ pub(super) const fn turn_length(bytes: u64) -> Duration {
 }
 
 impl NodeShared {
-    /// Waits for this node's next turn. The followers' turns follow each other on the wall clock, so a wrong clock only
-    /// lets two of them overlap.
-    pub(super) async fn wait_for_turn(&self, length: Duration) {
+    /// Returns the time until this node's next turn. The followers' turns follow each other on the wall clock, so a wrong
+    /// clock only lets two of them overlap.
+    pub(super) fn time_until_turn(&self, length: Duration) -> Duration {
         let count = self.monitor.standing().count.clone().unwrap_or_default();
         let leader = self.raft.leadership().borrow().leader;
         let mut followers = count.voters;
@@ -30,8 +29,10 @@ impl NodeShared {
         followers.sort_unstable();
 
         // No commit waits for a learner.
-        let Some(rank) = followers.iter().position(|id| *id == self.raft.id().0) else { return };
-        sleep(time_until_turn(self.survey.wall_time(), length, rank, followers.len())).await;
+        let Some(rank) = followers.iter().position(|id| *id == self.raft.id().0) else {
+            return Duration::ZERO;
+        };
+        time_until_turn(self.survey.wall_time(), length, rank, followers.len())
     }
 
     /// Returns the other members whose snapshot this node may store without restoring it.

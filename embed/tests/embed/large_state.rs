@@ -34,7 +34,7 @@ struct Total<const IS_HASHED: bool = true> {
 impl<const IS_HASHED: bool> Clone for Total<IS_HASHED> {
     fn clone(&self) -> Self {
         CLONES.with_borrow_mut(|clones| {
-            clones.extend(self.position.get().map(|position| (position, Instant::now())))
+            clones.extend(self.position.get().map(|position| (position, Instant::now())));
         });
         Self { total: self.total, position: self.position.clone() }
     }

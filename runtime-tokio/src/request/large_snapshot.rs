@@ -41,7 +41,7 @@ impl LargeSnapshot {
     /// Returns a follower's snapshot that this node has stored, or `None` once it is time to take its own.
     pub(crate) async fn wait_or_fetch(&self, shared: &Shared) -> Option<SnapshotInfo> {
         if !shared.leads() {
-            self.guard.wait_for_turn(self.turn).await;
+            sleep(self.guard.time_until_turn(self.turn)).await;
         }
 
         // It may have been elected meanwhile.

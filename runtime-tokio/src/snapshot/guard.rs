@@ -44,9 +44,9 @@ pub trait SnapshotGuard: Send + Sync + 'static {
         None
     }
 
-    /// Completes when this follower's next turn of this `length` begins.
-    fn wait_for_turn(&self, _length: Duration) -> BoxFuture<()> {
-        Box::pin(ready(()))
+    /// Returns the time until this follower's next turn of this `length` begins.
+    fn time_until_turn(&self, _length: Duration) -> Duration {
+        Duration::ZERO
     }
 
     /// Returns the peers whose snapshot the leader may store as its own. If there are none, it takes one at once.
