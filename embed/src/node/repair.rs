@@ -90,7 +90,7 @@ impl NodeShared {
                     }
                 }
 
-                // If the peers are damaged too, each attempt costs them part of a snapshot.
+                // The peers may be damaged too, and each attempt moves the leadership.
                 sleep(self.policy.tick * attempt.min(MAX_ATTEMPTS_COUNTED).pow(2)).await;
             }
         }

@@ -158,7 +158,7 @@ pub use view::View;
 /// What [`key!`] expands to. Not a stable interface.
 #[doc(hidden)]
 pub mod __private {
-    pub use super::key::{
+    pub use crate::tables::key::{
         encoding::{Decode, Encode},
         parts::Part,
     };

@@ -177,14 +177,17 @@ async fn a_full_node_holds_little_log_for_a_peer_and_writes_no_snapshot_that_wou
 
     leader.propose(Command::Fill).await.unwrap().unwrap();
     let written = leader.raft().progress().borrow().applied;
-    leader.propose(Command::Add(1)).await.unwrap().unwrap();
+    for number in 0..10 {
+        leader.propose(Command::Add(number)).await.unwrap().unwrap();
+    }
 
     disks.set(position, 20);
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert!(leader.raft().status().await.unwrap().raft.base.index < written, "a short lag is held");
 
-    for _ in 0..10 {
-        leader.propose(Command::Remove(vec![u64::MAX; 50_000])).await.unwrap().unwrap();
+    for number in 0..10 {
+        let large = [vec![number], vec![u64::MAX; 50_000]].concat();
+        leader.propose(Command::Remove(large)).await.unwrap().unwrap();
     }
     until(async || leader.raft().status().await.unwrap().raft.base.index >= written).await;
 

@@ -257,15 +257,6 @@ impl EngineDir {
         }
     }
 
-    /// Handles damage that only a snapshot or a backup has met, and returns its text.
-    pub(super) fn fail_export(&self, error: &StateError) -> String {
-        if !self.can_repair() {
-            return self.fail(error).to_string();
-        }
-        self.note_idle_damage(Some(error.to_string()));
-        format!("the state is damaged: {error}")
-    }
-
     /// Clears the reports of damage, once a peer's state has taken the place of this one.
     pub(super) fn note_replaced(&self) -> Result<(), StateError> {
         if self.files.list()?.iter().any(|name| name == DAMAGED) {

@@ -203,9 +203,14 @@ struct FrozenEngine {
 
 impl Frozen for FrozenEngine {
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
+        // The database cannot be used any more once it has read a damaged page.
+        if self.dir.monitor.has_idle_damage.get() {
+            return Err("this node's state is damaged; use another node".into());
+        }
+
         // Any other error may concern only the copy, such as a full disk.
         let report = |error: &StateError| match error.is::<Damaged>() {
-            true => self.dir.fail_export(error),
+            true => self.dir.fail(error).to_string(),
             false => error.to_string(),
         };
         let export = self.export.as_ref().map_err(report)?;
