@@ -79,6 +79,12 @@ impl Standing {
         self.count.as_ref().is_some_and(|count| count.disputed > 0)
     }
 
+    /// Returns whether some voter has said in an open comparison that its state is being replaced.
+    pub(crate) fn has_voter_aside(&self) -> bool {
+        let open = self.count.iter().flat_map(|count| &count.open);
+        open.flat_map(|comparison| &comparison.reports).any(|report| report.is_aside)
+    }
+
     /// Notes that the state differs from a confirmed one. A differing hash adds nothing to an earlier departure.
     pub(crate) fn depart(&mut self, index: u64, is_in_replay: bool, cause: Cause) {
         if self.departure.is_none() || cause != Cause::Hash {

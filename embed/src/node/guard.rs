@@ -74,6 +74,12 @@ impl SnapshotGuard for Guard {
             match node.confirm(at, node.check_interval() * TICKS_PER_COMPARISON).await {
                 // The peer may be the one that a quorum lacks.
                 Err(Unconfirmed::NoQuorum) if is_for_peer => Ok(()),
+                // So it may if a voter commits but has no state. Tables have no earlier snapshot to send instead.
+                Err(Unconfirmed::Unanswered)
+                    if is_for_peer && node.kind.is_on_disk() && node.monitor.standing().has_voter_aside() =>
+                {
+                    Ok(())
+                }
                 result => result.map_err(|why| why.to_string()),
             }
         })

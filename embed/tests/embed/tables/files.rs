@@ -91,6 +91,27 @@ async fn damage_that_nothing_reads_is_repaired_before_the_next_node_has_some() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_damaged_node_and_one_without_a_state_both_recover_from_the_third() {
+    let mut cluster = cluster(3).await;
+    append(cluster.node(0), 50).await;
+    for position in 0..3 {
+        until_compacted(cluster.node(position)).await;
+    }
+    cluster.stop(1).await;
+    fs::remove_dir_all(cluster.dir(1).join("state")).unwrap();
+
+    // Only the sound node applies this, so no majority can confirm it.
+    damage_rows(&cluster.dir(0));
+    assert_eq!(append(cluster.node(2), 1).await, 51);
+
+    cluster.restart([1]).await.unwrap();
+    for node in (0..3).map(|position| cluster.node(position)) {
+        until(async || node.is_ready().await).await;
+        assert_eq!(node.read(count).await.unwrap(), 51);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn idle_damage_on_all_nodes_leaves_the_other_rows_available() {
     let cluster = cluster(3).await;
     append(cluster.node(0), 50).await;
