@@ -175,21 +175,22 @@ async fn a_full_node_holds_little_log_for_a_peer_and_writes_no_snapshot_that_wou
     let leader = cluster.node(position).clone();
     cluster.stop((position + 1) % 3).await;
 
+    let base = async || leader.raft().status().await.unwrap().raft.base.index;
     leader.propose(Command::Fill).await.unwrap().unwrap();
     let written = leader.raft().progress().borrow().applied;
-    for number in 0..10 {
-        leader.propose(Command::Add(number)).await.unwrap().unwrap();
-    }
+    leader.propose(Command::Add(1)).await.unwrap().unwrap();
 
     disks.set(position, 20);
     tokio::time::sleep(Duration::from_secs(30)).await;
-    assert!(leader.raft().status().await.unwrap().raft.base.index < written, "a short lag is held");
+    assert!(base().await < written, "a short lag is held");
 
-    for number in 0..10 {
-        let large = [vec![number], vec![u64::MAX; 50_000]].concat();
-        leader.propose(Command::Remove(large)).await.unwrap().unwrap();
+    disks.set(position, PLENTY);
+    until(async || !is_refusing(&leader).await).await;
+    for _ in 0..12 {
+        leader.propose(Command::Remove(vec![u64::MAX; 50_000])).await.unwrap().unwrap();
     }
-    until(async || leader.raft().status().await.unwrap().raft.base.index >= written).await;
+    disks.set(position, 20);
+    until(async || base().await >= written).await;
 
     let error = leader.raft().snapshot().await.unwrap_err();
     assert!(error.to_string().contains("would fill the disk"), "{error}");
