@@ -1,8 +1,14 @@
 //! The free space of a disk, and the file that keeps a little of it back (decision 58).
 
-use std::{fs, io, path::Path};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
 
 use nix::sys::statvfs::statvfs;
+use tokio::task::spawn_blocking;
+
+use super::state_dir::STATE;
 
 /// Its space is given back when the disk is full, so that the node can still start and delete.
 const RESERVE_FILE: &str = "quorate.reserve";
@@ -38,6 +44,36 @@ impl Space {
     }
 }
 
+/// What a node knows about its disks.
+#[derive(Clone, Copy)]
+pub(crate) struct Measurement {
+    /// The disks of the log and of the state, which are usually the same.
+    pub(crate) log: Space,
+    pub(crate) state: Space,
+    pub(crate) largest_snapshot: u64,
+    /// How much of the next one has been written.
+    pub(crate) partial_snapshot: u64,
+}
+
+impl Measurement {
+    pub(crate) const fn of(space: Space) -> Self {
+        Self { log: space, state: space, largest_snapshot: 0, partial_snapshot: 0 }
+    }
+
+    /// Measures the data directory `dir`, and tends its reserve file.
+    pub(crate) async fn of_directory(dir: PathBuf) -> Option<Self> {
+        let measure = move || {
+            let log = Space::of(&dir)?;
+            tend_reserve_file(&dir, log, true);
+
+            let state = Space::of(&dir.join(STATE)).unwrap_or(log);
+            let (largest_snapshot, partial_snapshot) = snapshot_sizes(&dir);
+            Some(Self { log, state, largest_snapshot, partial_snapshot })
+        };
+        spawn_blocking(measure).await.ok()?
+    }
+}
+
 /// Deletes the reserve file in `dir` if its space is needed. Creates it again once there is plenty, if `may_create`.
 pub(crate) fn tend_reserve_file(dir: &Path, space: Space, may_create: bool) {
     let path = dir.join(RESERVE_FILE);
@@ -63,7 +99,7 @@ fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
 }
 
 /// Returns the size of the largest snapshot in `dir`, and how much of the next one has been written.
-pub(crate) fn snapshot_sizes(dir: &Path) -> (u64, u64) {
+fn snapshot_sizes(dir: &Path) -> (u64, u64) {
     let largest_of = |extensions: &[&str]| {
         let files = fs::read_dir(dir).into_iter().flatten().flatten();
         let named =

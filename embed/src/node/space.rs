@@ -3,18 +3,12 @@
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_core::Index;
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
 use super::{divergence::TICKS_PER_COMPARISON, shared::NodeShared};
 use crate::{
-    env::{
-        space::{self, Space},
-        state_dir::STATE,
-    },
+    env::space::{Measurement, Space},
     problem::{Problem, ProblemKind},
     replica::{Control, SpaceReport},
     state::disk::Usage,
@@ -41,16 +35,6 @@ impl fmt::Debug for Meter {
     }
 }
 
-#[derive(Clone, Copy)]
-struct Measurement {
-    /// The disks of the log and of the state, which are usually the same.
-    log: Space,
-    state: Space,
-    largest_snapshot: u64,
-    /// How much of the next one has been written.
-    partial_snapshot: u64,
-}
-
 impl Meter {
     /// Measures the disk of the log. It may block.
     pub(super) fn log_space(&self) -> Option<Space> {
@@ -61,19 +45,10 @@ impl Meter {
     }
 
     async fn measure(&self) -> Option<Measurement> {
-        let Self::Directory(dir) = self.clone() else {
-            return self.log_space().map(Measurement::of);
-        };
-
-        let measure = move || {
-            let log = Space::of(&dir)?;
-            space::tend_reserve_file(&dir, log, true);
-
-            let state = Space::of(&dir.join(STATE)).unwrap_or(log);
-            let (largest_snapshot, partial_snapshot) = space::snapshot_sizes(&dir);
-            Some(Measurement { log, state, largest_snapshot, partial_snapshot })
-        };
-        spawn_blocking(measure).await.ok()?
+        match self {
+            Self::Directory(dir) => Measurement::of_directory(dir.clone()).await,
+            Self::Hook(_) => self.log_space().map(Measurement::of),
+        }
     }
 }
 
@@ -87,10 +62,6 @@ enum Level {
 }
 
 impl Measurement {
-    const fn of(space: Space) -> Self {
-        Self { log: space, state: space, largest_snapshot: 0, partial_snapshot: 0 }
-    }
-
     /// Returns by how much the state can still grow, before the reserve.
     const fn room(self, usage: Usage) -> u64 {
         (self.state.free + usage.reusable).saturating_sub(usage.needed)
