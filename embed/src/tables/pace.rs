@@ -15,8 +15,14 @@ const MIN_COST: Duration = Duration::from_nanos(100);
 /// The time of a smaller checkpoint is mostly that of its syncs.
 const MIN_SAMPLE_BYTES: usize = 256 << 10;
 
+/// Between checkpoints, commands are paced only beyond this backlog, which small commands with many writes can reach.
+const UNPACED_BYTES: usize = 12 << 20;
+
 /// The shortest and the longest pause.
 const PAUSES: (Duration, Duration) = (Duration::from_micros(500), Duration::from_secs(1));
+
+/// A checkpoint is due well within this time. If none has begun, none can, as within one entry, so waiting is futile.
+const MAX_WAIT_FOR_CHECKPOINT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct Pace {
@@ -24,10 +30,20 @@ pub(super) struct Pace {
     cost: Duration,
     /// The delay that commands have incurred and not yet waited for.
     debt: Duration,
+    /// Whether a checkpoint is running.
+    is_writing: bool,
+    /// The sum of the pauses since the last one ended.
+    waited: Duration,
 }
 
 impl Pace {
+    pub(super) const fn begin_checkpoint(&mut self) {
+        self.is_writing = true;
+    }
+
     pub(super) fn written(&mut self, bytes: usize, took: Duration) {
+        self.is_writing = false;
+        self.waited = Duration::ZERO;
         if bytes >= MIN_SAMPLE_BYTES {
             self.cost = took.div_f64(bytes as f64);
         }
@@ -35,11 +51,19 @@ impl Pace {
 
     /// Returns how long to pause after a command has added to the backlog. Both are in bytes.
     pub(super) fn pause(&mut self, backlog: usize, added: usize) -> Option<Duration> {
+        let may_wait = backlog > UNPACED_BYTES && self.waited < MAX_WAIT_FOR_CHECKPOINT;
+        if !self.is_writing && !may_wait {
+            return None;
+        }
+
         let time =
             |bytes: usize| self.cost.max(MIN_COST).saturating_mul(bytes.try_into().unwrap_or(u32::MAX));
         let excess = time(backlog).checked_sub(FREE)?;
         self.debt += time(added).mul_f64(excess.div_duration_f64(FREE));
-        (self.debt >= PAUSES.0).then(|| std::mem::take(&mut self.debt).min(PAUSES.1))
+
+        let pause = (self.debt >= PAUSES.0).then(|| std::mem::take(&mut self.debt).min(PAUSES.1))?;
+        self.waited += pause;
+        Some(pause)
     }
 }
 
@@ -53,6 +77,7 @@ mod tests {
         for _ in 0..10 {
             // The disk writes a byte in 1 µs.
             let (took, mut waited, mut backlog) = (Duration::from_micros(running as u64), Duration::ZERO, 0);
+            pace.begin_checkpoint();
             while waited < took {
                 waited += pace.pause(backlog, 400).unwrap_or_default();
                 backlog += 400;
@@ -61,5 +86,17 @@ mod tests {
             running = backlog;
         }
         assert!((1_500_000..2_500_000).contains(&running), "{running}");
+    }
+
+    #[test]
+    fn commands_do_not_wait_long_for_a_checkpoint_that_cannot_begin() {
+        let mut pace = Pace::default();
+        for _ in 0..2 {
+            let waited: Duration = (0..1000).filter_map(|mib| pace.pause(mib << 20, 1 << 20)).sum();
+            assert_eq!(waited.as_secs(), 2);
+
+            pace.begin_checkpoint();
+            pace.written(0, Duration::ZERO);
+        }
     }
 }

@@ -22,9 +22,6 @@ use crate::{
     },
 };
 
-/// Between checkpoints, commands are paced only beyond this backlog, which small commands with many writes can reach.
-const UNPACED_BYTES: usize = 12 << 20;
-
 /// The tables of a [`TableService`].
 pub struct Rows<S> {
     tx: Tx,
@@ -106,7 +103,6 @@ impl<S: TableService> Rows<S> {
         let result = self.tx.run(command);
 
         if self.file.is_some()
-            && (self.sealed_bytes > 0 || before > UNPACED_BYTES)
             && let Some(pause) = self.pace.pause(before, self.tx.unsealed_bytes.saturating_sub(before))
         {
             sleep(pause);
@@ -229,6 +225,10 @@ impl<S: TableService> Engine for Rows<S> {
 
         self.checkpoints += 1;
         self.sealed_bytes = self.tx.unsealed_bytes;
+        if self.sealed_bytes > 0 {
+            self.pace.begin_checkpoint();
+        }
+
         let checkpoint = Checkpoint {
             number: self.checkpoints,
             layers: self.tx.seal(),

@@ -114,7 +114,7 @@ pub(crate) struct Applier {
     unflushed: bool,
     /// A [`Job::Cleanup`] has been requested and has not run yet.
     cleanup_queued: bool,
-    /// `None` until the first checkpoint.
+    /// `None` for a state machine that takes no checkpoints.
     checkpointer: Option<Checkpointer>,
     rewound: Option<Rewound>,
     alive: Abandonable,
@@ -290,10 +290,16 @@ impl Applier {
         let newest = waiting.iter().filter_map(|(_, answer)| answer.arrival).max();
         // After a failure, these are dropped only once the stop reason is set, so their callers see it.
         let mut waiting = waiting.into_iter().peekable();
-        let Self { machine, at, quit, shared, .. } = self;
+        let Self { machine, at, quit, shared, checkpointer, alive, .. } = self;
         let detector = shared.detector.get();
+        let mut checkpointer = shared.takes_checkpoints().then(|| checkpointer.get_or_insert_default());
+        let before_entry = |machine: &mut AnyMachine, at| {
+            checkpointer.as_mut().map_or(Ok(()), |it| it.begin_if_overdue(machine, at, shared, alive))
+        };
+
         // After a panic, the state machine is never used again.
-        match catch_unwind(AssertUnwindSafe(|| apply(machine, entries, &mut waiting, quit, at, detector))) {
+        let run = || apply(machine, entries, &mut waiting, quit, at, detector, before_entry);
+        match catch_unwind(AssertUnwindSafe(run)) {
             Ok(Ok(Some(applied))) => {
                 if let Some(newest) = newest {
                     shared.admission.answered(newest);
@@ -433,7 +439,7 @@ pub(super) fn panicked(panic: &(dyn Any + Send)) -> StateError {
     format!("the state machine panicked: {}", panic_message(panic)).into()
 }
 
-/// Applies `runs`. Returns the number of entries, or `None` if `quit` was set.
+/// Applies `runs`. Returns the number of entries, or `None` if `quit` was set. `before_entry` gets the last applied one.
 ///
 /// # Errors
 /// If the state machine could not apply an entry. Its proposer is left in `waiting`.
@@ -444,6 +450,7 @@ fn apply(
     quit: &AtomicBool,
     at: &mut Snapshot,
     detector: Option<&Arc<DivergenceDetector>>,
+    mut before_entry: impl FnMut(&mut AnyMachine, LogId) -> Result<(), StateError>,
 ) -> Result<Option<usize>, StateError> {
     machine.look_ahead(runs.as_slice());
 
@@ -452,6 +459,8 @@ fn apply(
         if quit.load(Relaxed) {
             return Ok(None);
         }
+        before_entry(machine, at.last)?;
+
         at.last = entry.id;
         applied += 1;
         let mut one = |has_waiter| apply_entry(machine, &entry, &mut at.membership, has_waiter);
@@ -548,7 +557,8 @@ mod tests {
         drop(gone);
         let mut at = start();
         let mut waiting = waiting.into_iter().peekable();
-        let applied = apply(&mut log, &runs(), &mut waiting, &AtomicBool::new(false), &mut at, None);
+        let applied =
+            apply(&mut log, &runs(), &mut waiting, &AtomicBool::new(false), &mut at, None, |_, _| Ok(()));
         let (last, membership) =
             (LogId::new(Term(2), Index(6)), Membership::of_voters([NodeId(1), NodeId(2)]));
         assert_eq!((applied.unwrap(), at), (Some(6), Snapshot { last, membership }));
@@ -570,7 +580,8 @@ mod tests {
         let mut at = start();
         let mut nobody = Vec::new().into_iter().peekable();
         assert_eq!(
-            apply(&mut log, &runs(), &mut nobody, &AtomicBool::new(true), &mut at, None).unwrap(),
+            apply(&mut log, &runs(), &mut nobody, &AtomicBool::new(true), &mut at, None, |_, _| Ok(()))
+                .unwrap(),
             None
         );
         assert_eq!((log.downcast_ref::<Log>().0.clone(), at), (Vec::new(), start()));

@@ -1,14 +1,15 @@
 //! Checkpoints of a state machine that has its own storage (decision 46).
 //!
 //! The driver's [`CheckpointSchedule`] says when one is due. The apply worker's [`Checkpointer`] begins it, and has
-//! another thread finish it.
+//! another thread finish it. That request waits behind all queued entries, so a worker that lags adds checkpoints of its
+//! own.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_core::{Index, Instant, LogId, PendingCheckpoint, StateError, StateMachine};
 
 use crate::{
-    exec::thread::Alive,
+    exec::thread::{Abandonable, Alive},
     request::Shared,
     snapshot::{FreezeResponder, SnapshotEvent},
     types::{
@@ -20,6 +21,9 @@ use crate::{
 /// A checkpoint is due this long after the last one began, in µs, or after this many bytes of entries.
 const INTERVAL: u64 = 1_000_000;
 const BYTES: u64 = 8 << 20;
+
+/// The worker stops waiting for the driver's request after this long, in µs.
+const OVERDUE: u64 = INTERVAL * 3 / 2;
 
 #[derive(Default)]
 pub(super) struct CheckpointSchedule {
@@ -77,8 +81,10 @@ impl CheckpointSchedule {
 
 #[derive(Default)]
 pub(super) struct Checkpointer {
-    /// The entry of the last checkpoint that was begun.
+    /// The entry of the last checkpoint that was begun for the driver.
     last: Option<LogId>,
+    /// Since when entries have been applied while no checkpoint was running.
+    unsaved_since: Option<Instant>,
     /// Locked while the checkpoint is being finished.
     pending: Arc<Mutex<Option<PendingCheckpoint>>>,
 }
@@ -92,31 +98,89 @@ impl Checkpointer {
         shared: &Arc<Shared>,
         alive: Alive,
     ) -> Result<(), StateError> {
+        // A checkpoint of the worker's own may still be running.
+        finish(&self.pending)?;
+
         let pending = if self.last == Some(at) { None } else { machine.begin_checkpoint(at, Vec::new())? };
-        if pending.is_none() {
+        let Some(pending) = pending else {
             shared.inbox.snapshot_event(SnapshotEvent::Checkpointed(None));
             return Ok(());
-        }
-        self.last = Some(at);
-        self.pending = Arc::new(Mutex::new(pending));
-        let pending = self.pending.clone();
-        let finish = move || {
-            let _alive = alive;
-            let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
-            pending.take().map(|finish| finish().map_err(|error| chain(&*error))).transpose()
         };
-        let (runtime, shared) = (&shared.host.runtime, shared.clone());
+
+        self.last = Some(at);
+        self.finish_later(pending, at, shared, alive, true);
+        Ok(())
+    }
+
+    /// Begins a checkpoint at `at` if the driver's request is overdue. Call it before each entry.
+    ///
+    /// The queue is limited in bytes of commands, and those can change far more, which would all stay in memory.
+    pub(super) fn begin_if_overdue(
+        &mut self,
+        machine: &mut AnyMachine,
+        at: LogId,
+        shared: &Arc<Shared>,
+        alive: &Abandonable,
+    ) -> Result<(), StateError> {
+        let is_running = !self.pending.try_lock().is_ok_and(|pending| pending.is_none());
+        if is_running {
+            return Ok(());
+        }
+
+        let now = shared.host.clock.now();
+        if now.since(*self.unsaved_since.get_or_insert(now)) < OVERDUE {
+            return Ok(());
+        }
+        self.unsaved_since = None;
+
+        // The driver is not told, because it may not know yet that these entries were applied.
+        machine.flush()?;
+        if let Some(alive) = alive.get()
+            && let Some(pending) = machine.begin_checkpoint(at, Vec::new())?
+        {
+            self.finish_later(pending, at, shared, alive, false);
+        }
+        Ok(())
+    }
+
+    fn finish_later(
+        &mut self,
+        pending: PendingCheckpoint,
+        at: LogId,
+        shared: &Arc<Shared>,
+        alive: Alive,
+        is_for_driver: bool,
+    ) {
+        self.unsaved_since = None;
+        self.pending = Arc::new(Mutex::new(Some(pending)));
+
+        let pending = self.pending.clone();
+        let job = move || {
+            let _alive = alive;
+            finish(&pending).map_err(|error| chain(&*error))
+        };
+
+        let runtime = &shared.host.runtime;
+        let shared = shared.clone();
         drop(runtime.spawn(async move {
-            match shared.host.runner.blocking(finish).await.flatten() {
-                Ok(done) => shared.inbox.snapshot_event(SnapshotEvent::Checkpointed(done.map(|()| at.index))),
+            match shared.host.runner.blocking(job).await.flatten() {
+                Ok(has_run) if is_for_driver => {
+                    shared.inbox.snapshot_event(SnapshotEvent::Checkpointed(has_run.then_some(at.index)));
+                }
+                Ok(_) => {}
                 Err(message) => shared.inbox.stop(StopReason::StateMachine { at, message: message.into() }),
             }
         }));
-        Ok(())
     }
 
     /// Waits for a checkpoint that is being finished, or drops one that has yet to be.
     pub(super) fn cancel(&self) {
         drop(self.pending.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
+}
+
+/// Runs a checkpoint, or waits until another thread has. Returns whether this call has run it.
+fn finish(pending: &Mutex<Option<PendingCheckpoint>>) -> Result<bool, StateError> {
+    let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
+    pending.take().map_or(Ok(false), |run| run().map(|()| true))
 }

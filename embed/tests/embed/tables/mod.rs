@@ -5,12 +5,20 @@ mod files;
 mod indexes;
 mod types;
 
-use std::{path::Path, sync::mpsc, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        OnceLock,
+        atomic::{AtomicU8, Ordering::Relaxed},
+        mpsc,
+    },
+    time::Duration,
+};
 
 use quorate::{
     Builder, Error, Node, Stopped,
     service::{Context, TimerId},
-    tables::{Table, TableService, Tables, Tx, View},
+    tables::{Table, TableApp, TableService, Tables, Tx, View},
     testing::Cluster,
 };
 use serde::{Deserialize, Serialize};
@@ -283,6 +291,45 @@ async fn one_slow_snapshot_is_enough_while_writes_go_on() {
     }
     assert_eq!(cluster.node(follower).read(count).await.unwrap(), 200);
     assert_eq!(cluster.node(follower).raft().snapshot_counts().received, 1);
+}
+
+/// In real time, because a command takes no virtual time.
+#[tokio::test]
+async fn a_node_that_replays_slow_commands_takes_checkpoints_meanwhile() {
+    const COMMANDS: u8 = 100;
+    static STATE: OnceLock<PathBuf> = OnceLock::new();
+    static UNSAVED: AtomicU8 = AtomicU8::new(0);
+
+    struct Slow;
+
+    impl TableApp for Slow {
+        type Command = ();
+        type Reply = ();
+        type Error = ();
+
+        fn apply(tx: &mut Tx, (): ()) -> Result<(), ()> {
+            // The first checkpoint removes this file.
+            if STATE.get().is_some_and(|state| state.join("quorate.unfinished").exists()) {
+                UNSAVED.fetch_add(1, Relaxed);
+                std::thread::sleep(Duration::from_millis(200));
+            }
+            tx.insert(ROWS, last(tx) + 1, String::new());
+            Ok(())
+        }
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let start = || within(quorate::builder(dir.path()).start_tables::<Slow>());
+    let node = start().await.unwrap();
+    for _ in 0..COMMANDS {
+        node.propose(()).await.unwrap().unwrap();
+    }
+    node.shutdown().await;
+    std::fs::remove_dir_all(STATE.get_or_init(|| dir.path().join("state"))).unwrap();
+
+    let node = start().await.unwrap();
+    assert_eq!(node.read(last).await.unwrap(), u64::from(COMMANDS));
+    assert!((1..COMMANDS).contains(&UNSAVED.load(Relaxed)), "{UNSAVED:?}");
 }
 
 #[tokio::test]

@@ -12,7 +12,10 @@ use super::{Applier, Job, Metered, apply, panicked};
 use crate::{
     snapshot::{AnyReader, AnySource, Rewind, RewindResponder},
     telemetry::metrics::SnapshotKind,
-    types::error::{StopReason, chain},
+    types::{
+        error::{StopReason, chain},
+        machine::AnyMachine,
+    },
 };
 
 /// A state machine that is behind what the driver knows it to have applied.
@@ -85,10 +88,19 @@ impl Applier {
 
     /// Applies entries again. Their proposers and the feeds have had them already.
     fn replay(&mut self, entries: &Few<Run>) -> ControlFlow<()> {
-        let Self { machine, at, quit, shared, rewound, .. } = self;
-        let detector = shared.detector.get().filter(|_| rewound.as_ref().is_some_and(|it| !it.is_own));
+        let Self { machine, at, quit, shared, rewound, checkpointer, alive, .. } = self;
+        let is_own = rewound.as_ref().is_none_or(|it| it.is_own);
+        let detector = shared.detector.get().filter(|_| !is_own);
+
+        // The driver's requests are deferred, and all that was written during the transfer must be replayed.
+        let takes_checkpoints = shared.takes_checkpoints() && !is_own;
+        let mut checkpointer = takes_checkpoints.then(|| checkpointer.get_or_insert_default());
+        let before_entry = |machine: &mut AnyMachine, at| {
+            checkpointer.as_mut().map_or(Ok(()), |it| it.begin_if_overdue(machine, at, shared, alive))
+        };
+
         let mut nobody = Vec::new().into_iter().peekable();
-        let replay = || apply(machine, entries, &mut nobody, quit, at, detector);
+        let replay = || apply(machine, entries, &mut nobody, quit, at, detector, before_entry);
 
         match catch_unwind(AssertUnwindSafe(replay)).unwrap_or_else(|panic| Err(panicked(&*panic))) {
             Ok(Some(_)) => ControlFlow::Continue(()),
