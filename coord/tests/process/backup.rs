@@ -503,6 +503,49 @@ async fn inspect_verifies_the_data_of_an_application_and_restore_refuses_it() {
     assert!(failed(&run(&["restore", "--data"], &[&new, &file])).contains("a backup of an application"));
 }
 
+#[tokio::test]
+async fn inspect_finds_tables_that_are_damaged_or_missing() {
+    use quorate::tables::{Table, TableApp, Tx};
+
+    struct Text;
+
+    impl TableApp for Text {
+        type Command = ();
+        type Reply = ();
+        type Error = ();
+
+        fn apply(tx: &mut Tx, (): ()) -> Result<(), ()> {
+            tx.insert(Table::<(), String>::new("text"), (), "x".repeat(1000));
+            Ok(())
+        }
+    }
+
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
+    let builder = quorate::builder(&data).config(|config| config.snapshots.keep_entries = 0);
+    let node = builder.start_tables::<Text>().await.unwrap();
+    loop {
+        node.propose(()).await.unwrap().unwrap();
+        let status = node.raft().status().await.unwrap().raft;
+        if status.base.index.0 > 0 {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    node.shutdown().await;
+    assert!(ok(run(&["inspect"], &[&data])).contains("checksums: OK"));
+
+    let file = data.join("state/tables");
+    let mut bytes = fs::read(&file).unwrap();
+    bytes.chunks_mut(64).filter(|chunk| *chunk == [b'x'; 64]).for_each(|chunk| chunk[0] ^= 1);
+    fs::write(&file, &bytes).unwrap();
+    assert!(failed(&run(&["inspect"], &[&data])).contains("are damaged"));
+    assert_eq!(fs::read(&file).unwrap(), bytes, "nothing is changed");
+
+    fs::remove_dir_all(data.join("state")).unwrap();
+    assert!(failed(&run(&["inspect"], &[&data])).contains("state on disk is missing"));
+}
+
 fn has_partial_file(dir: &Path) -> bool {
     crate::scheduled_backups::names(dir).iter().any(|name| name.ends_with(".partial"))
 }

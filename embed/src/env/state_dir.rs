@@ -124,7 +124,7 @@ fn list(dir: &Path, contents: Contents) -> io::Result<Vec<String>> {
 
     // Another volume may hold other files too, which must be neither moved nor deleted.
     if contents == Contents::Tables && is_other_volume(dir)? {
-        names.retain(|name| [TABLES, DAMAGED, UNFINISHED].contains(&&**name));
+        names.retain(|name| name == TABLES || is_mark(name));
     }
     Ok(names)
 }
@@ -133,8 +133,7 @@ fn list(dir: &Path, contents: Contents) -> io::Result<Vec<String>> {
 fn move_files(dir: &Path, contents: Contents, to: &Path) -> io::Result<()> {
     let state = &dir.join(STATE);
     create(to)?;
-    let (marks, files): (Vec<_>, Vec<_>) =
-        list(dir, contents)?.into_iter().partition(|name| [DAMAGED, UNFINISHED].contains(&&**name));
+    let (marks, files): (Vec<_>, Vec<_>) = list(dir, contents)?.into_iter().partition(|name| is_mark(name));
 
     for names in [files, marks] {
         names.iter().try_for_each(|name| fs::rename(state.join(name), to.join(name)))?;
@@ -142,6 +141,10 @@ fn move_files(dir: &Path, contents: Contents, to: &Path) -> io::Result<()> {
         sync(state)?;
     }
     Ok(())
+}
+
+fn is_mark(name: &str) -> bool {
+    [DAMAGED, UNFINISHED].contains(&name)
 }
 
 fn create(dir: &Path) -> io::Result<()> {
@@ -183,7 +186,10 @@ impl StateDir for Subdirectory {
     fn discard(&self, keep: bool) -> io::Result<()> {
         let is_other_volume = is_other_volume(&self.parent)?;
         let aside = self.aside(if keep { "damaged" } else { "unfinished" }, is_other_volume);
-        if aside.try_exists()? {
+
+        // If only marks remain, a crash has interrupted the move, and `aside` has the files of this very state.
+        let has_files = self.list()?.iter().any(|name| !is_mark(name));
+        if aside.try_exists()? && (has_files || !is_other_volume) {
             fs::remove_dir_all(&aside)?;
         }
 

@@ -74,7 +74,7 @@ impl NodeShared {
         }
     }
 
-    /// Replaces tables whose damage nothing has needed yet. They serve until a peer's have arrived. Never returns.
+    /// Replaces tables whose damage no command has needed yet. They serve until a peer's have arrived. Never returns.
     pub(super) async fn repair_idle_damage(&self) {
         let monitor = &self.monitor;
         loop {

@@ -71,7 +71,7 @@
 //!
 //! | Cause | In a command | In a read |
 //! | --- | --- | --- |
-//! | A page is damaged | The node fetches a peer's tables, and another node replies | [`Error::Unavailable`](crate::Error::Unavailable) |
+//! | A page is damaged | The node fetches a peer's tables, and another node replies | [`Error::Unavailable`](crate::Error::Unavailable) until it has them |
 //! | The same without a peer, or the disk fails | The node [stops](crate::Stopped::Engine) | The node stops |
 //! | A [type](#types) or an index does not fit | It fails as if it had [panicked](crate::App#panics) | [`Error::Refused`](crate::Error::Refused) |
 //! | A value would not [decode as itself](crate::App#encoding) | [`Error::Encode`](crate::Error::Encode), and no change | |
@@ -96,8 +96,8 @@
 //! | Give a key a [type of its own](key!) | That is stored alike |
 //!
 //! An enum field's default is part of the row's hash, so do not add or change it once rows have that field. A new
-//! enum field needs a new version if its struct is flattened or denies unknown fields, or if the row has a required field
-//! with the same name. Without one, the release does not start.
+//! enum field needs a new version if its struct denies unknown fields or collects them in a map, or if the row has a
+//! required field with the same name. Without one, a start that replays such a write [fails](self#upgrades).
 //!
 //! # Upgrades
 //!

@@ -350,7 +350,7 @@ async fn only_damage_in_a_page_that_is_in_use_is_reported() {
     assert!(scrub(&rows).unwrap().contains("wrong checksum"));
 
     drop(rows);
-    assert!(verify_file(&dir.path().join("state")).unwrap_err().is::<Damaged>());
+    assert!(crate::state::disk::is_damage(&verify_file(&dir.path().join("state")).unwrap_err()));
 }
 
 #[tokio::test]

@@ -7,12 +7,13 @@ use bytes::Bytes;
 use quorate::{
     Replicate,
     core::{Entry, StateMachine},
+    tables::{Table, Tx},
 };
 
 use crate::support::{Counter, within};
 
-fn shareable<F: Send + Sync>(future: F) -> F {
-    future
+fn shareable<T: Send + Sync>(value: T) -> T {
+    value
 }
 
 /// Replies with the command, and holds nothing that is `Sync`.
@@ -27,6 +28,12 @@ impl StateMachine for Echo {
         self.0.set(self.0.get() + 1);
         entry.payload.clone()
     }
+}
+
+#[test]
+fn a_scan_and_its_view_can_be_shared() {
+    let tx = Tx::default();
+    assert_eq!(shareable(shareable(&tx).iter(Table::<u8, u8>::new("rows"))).count(), 0);
 }
 
 #[tokio::test]

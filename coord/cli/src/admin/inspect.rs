@@ -29,6 +29,7 @@ Nothing is modified, even if the node was killed. The node must be stopped; use
 `quorate status` for a running node. The state in the newest snapshot is loaded
 into memory, as is a backup with queues or streams. A data directory's queues and
 streams are shown as of that snapshot, followed by the later operations in the log.
+An application's tables are verified too, but not a database of its own.
 
 Examples:
   quorate inspect node-1/store             a node's data directory
@@ -95,7 +96,7 @@ pub(crate) fn run(args: &Args) -> Result {
     let groups: Vec<Group<'_>> = found.groups.iter().map(|group| Group::inspect(&inspector, group)).collect();
     let problem =
         found.problem().map(str::to_owned).or_else(|| groups.iter().find_map(|group| group.problem.clone()));
-    let problem = problem.or_else(|| quorate::backup::verify_state(path).err());
+    let problem = problem.or_else(|| quorate::backup::verify_state(path, &found.groups).err());
     if *json {
         client::print_json(&store_json(found, &groups, problem.as_deref()))?;
     } else {
@@ -226,9 +227,7 @@ impl<'a> Group<'a> {
             let bytes = client::size(snapshot.file_bytes);
             let is = match &snapshot.info {
                 _ if !snapshot.published => ", incomplete (being staged when the node stopped)",
-                Some(info) if info.is_marker() => {
-                    ", a marker (the state is in `state`, which is not checked)"
-                }
+                Some(info) if info.is_marker() => ", a marker (the state is in `state`)",
                 _ => "",
             };
             line("snapshot", format!("at {}, {bytes}{is}, {}", log_id(snapshot.last), snapshot.file));
@@ -330,6 +329,7 @@ fn store_json(found: &Inspection, groups: &[Group<'_>], problem: Option<&str>) -
         "newest_commit": found.newest_commit,
         "groups": groups.iter().map(Group::json).collect::<Vec<_>>(),
         "sound": problem.is_none(),
+        "problem": problem,
         "problems": found.problems,
     })
 }

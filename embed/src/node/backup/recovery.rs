@@ -20,7 +20,7 @@ use crate::{
     },
     error::{Error, Result},
     replica::{Control, is_own_entry},
-    state::Damaged,
+    state::disk::is_damage,
     tables::verify_file,
 };
 
@@ -80,18 +80,13 @@ impl Recovery {
                 "node {node} is already the only member of its cluster: just start it"
             )));
         }
-        let newest = group.snapshots.iter().rev().filter(|it| it.published).find_map(|it| it.info.as_ref());
-        if group.base != LogId::ZERO
-            && newest.is_some_and(SnapshotInfo::is_marker)
-            && !has_state(&dir, Contents::Database)
-        {
-            return Err(at(
-                &"the node's state on disk is missing or damaged, and its log is no longer complete: nothing \
-                was changed. Use another surviving node, or restore a backup",
-            ));
+        if lacks_state(&dir, group) {
+            return Err(at(&format_args!(
+                "{STATE_IS_LOST}: nothing was changed. Use another surviving node, or restore a backup"
+            )));
         }
         if has_state(&dir, Contents::Database) {
-            verify_state(&dir).map_err(|problem| {
+            verify_state(&dir, &found.groups).map_err(|problem| {
                 Error::Backup(format!(
                     "{problem}: nothing was changed. Use another surviving node, or restore a backup"
                 ))
@@ -161,21 +156,34 @@ impl Recovery {
     }
 }
 
-/// Reads all of the tables in the data directory `dir`, if it has any, without changing them.
+const STATE_IS_LOST: &str =
+    "the node's state on disk is missing or damaged, and its log is no longer complete";
+
+/// Returns whether the log of `group` was compacted behind a state on disk that `dir` does not have.
+fn lacks_state(dir: &Path, group: &GroupInspection) -> bool {
+    let newest = group.snapshots.iter().rev().filter(|it| it.published).find_map(|it| it.info.as_ref());
+    let needs_state = group.base != LogId::ZERO && newest.is_some_and(SnapshotInfo::is_marker);
+    needs_state && !has_state(dir, Contents::Database)
+}
+
+/// Reads all of the tables in the data directory `dir`, if it has any, without changing them. Its store has `groups`.
 ///
 /// # Errors
 /// What is wrong with them.
-pub fn verify_state(dir: &Path) -> Result<(), String> {
+pub fn verify_state(dir: &Path, groups: &[GroupInspection]) -> Result<(), String> {
     let state = dir.join(STATE);
     check_link(&state).map_err(|error| format!("{}: {error}", state.display()))?;
     if state.join(DAMAGED).exists() {
         return Err(format!("the node has found the state in {} damaged", state.display()));
     }
+    if groups.iter().any(|group| lacks_state(dir, group)) {
+        return Err(format!("{}: {STATE_IS_LOST}", state.display()));
+    }
 
     // The next start deletes an unfinished state.
     let verified = if has_state(dir, Contents::Database) { verify_file(&state) } else { Ok(()) };
     verified.map_err(|error| {
-        let verdict = if error.is::<Damaged>() { "are damaged" } else { "cannot be read" };
+        let verdict = if is_damage(&error) { "are damaged" } else { "cannot be read" };
         format!("the tables in {} {verdict}: {error}", state.display())
     })
 }

@@ -129,6 +129,6 @@ fn run_read<E: Engine, R>(dir: &EngineDir, view: &E::View, read: impl FnOnce(&E:
     result?.map_err(|error| match error.downcast_ref() {
         Some(Rejected::Closed) => Error::Unavailable(error.to_string()),
         Some(_) => Error::Refused(error.to_string()),
-        None => dir.fail(&error),
+        None => dir.fail_read(&error),
     })
 }

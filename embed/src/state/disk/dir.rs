@@ -40,6 +40,15 @@ pub(crate) enum Rejected {
     Closed,
 }
 
+/// A read has met a damaged page. Unlike after [`Damaged`], all other pages can still be used.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct DamagedPage(pub(crate) String);
+
+pub(crate) fn is_damage(error: &StateError) -> bool {
+    error.is::<Damaged>() || error.is::<DamagedPage>()
+}
+
 #[derive(prost::Message)]
 struct Record {
     #[prost(fixed64, tag = "1")]
@@ -198,7 +207,7 @@ impl EngineDir {
 
     /// Has the state replaced because of `error`, or else stops the node. Returns the error for a caller.
     pub(super) fn fail(&self, error: &StateError) -> Error {
-        let is_damaged = error.is::<Damaged>();
+        let is_damaged = is_damage(error);
         let dir = self.files.path().display().to_string();
 
         // Without the mark, a restart would go on from a checkpoint that may be missing.
@@ -215,7 +224,7 @@ impl EngineDir {
                         .note("repair", Problem::new(ProblemKind::Damaged, what, "Check the disk"));
                     self.monitor.report_damage();
                 }
-                return Error::Unavailable("this node is repairing its state; use another one".into());
+                return repairing();
             }
             Some(Err(error)) => warn!(%error, "cannot mark the state as damaged"),
             Some(Ok(_)) | None => {}
@@ -228,7 +237,17 @@ impl EngineDir {
         reason.into()
     }
 
-    /// Handles the damage, if any, that the state has in pages which nothing has needed so far.
+    /// Like [`EngineDir::fail`], for a read or an export. Those change nothing, so the state stays right without the page.
+    pub(super) fn fail_read(&self, error: &StateError) -> Error {
+        if error.is::<DamagedPage>() && self.can_repair() {
+            self.note_idle_damage(Some(error.to_string()));
+            repairing()
+        } else {
+            self.fail(error)
+        }
+    }
+
+    /// Handles the damage, if any, that the state has in pages which no command has needed so far.
     pub(super) fn note_idle_damage(&self, damage: Option<String>) {
         let problems = &self.monitor.problems;
         let Some(damage) = damage else {
@@ -247,7 +266,7 @@ impl EngineDir {
             "The node stops if it needs those rows. Check the disk, and restore a backup"
         };
         let problem = Problem::new(ProblemKind::Damaged, what, advice);
-        if !problems.list().contains(&problem) {
+        if !problems.list().contains(&problem) && !self.monitor.has_idle_damage.get() {
             error!("{problem}");
         }
         problems.set("idle", problem);
@@ -281,6 +300,10 @@ impl EngineDir {
             self.monitor.standing().count.as_ref().is_some_and(|it| it.voters.iter().any(is_peer));
         self.is_managed.get() && has_peers
     }
+}
+
+fn repairing() -> Error {
+    Error::Unavailable("this node is repairing its state; use another one".into())
 }
 
 fn decode(data: &[u8], identities: &[Identity]) -> Result<Saved, StateError> {

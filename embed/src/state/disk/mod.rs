@@ -18,7 +18,7 @@ use bytes::Bytes;
 use quorate_core::{Entry, Frozen, LogId, PendingCheckpoint, Sink, Source, StateError, StateMachine};
 
 use super::{
-    engine::{Damaged, Engine, Export, OnDisk},
+    engine::{Engine, Export, OnDisk},
     executor::Executor,
     sinks::Sinks,
     timeline::Timeline,
@@ -33,7 +33,7 @@ use crate::{
 };
 use dir::{EngineDir, Opened, Saved};
 
-pub(crate) use dir::Rejected;
+pub(crate) use dir::{DamagedPage, Rejected, is_damage};
 pub(crate) use managed::{Check, Managed, Settings, Upkeep, Usage};
 
 /// The marker, and the format's version.
@@ -203,14 +203,14 @@ struct FrozenEngine {
 
 impl Frozen for FrozenEngine {
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        // The database cannot be used any more once it has read a damaged page.
+        // The copy would fail at the damaged page.
         if self.dir.monitor.has_idle_damage.get() {
             return Err("this node's state is damaged; use another node".into());
         }
 
         // Any other error may concern only the copy, such as a full disk.
-        let report = |error: &StateError| match error.is::<Damaged>() {
-            true => self.dir.fail(error).to_string(),
+        let report = |error: &StateError| match is_damage(error) {
+            true => self.dir.fail_read(error).to_string(),
             false => error.to_string(),
         };
         let export = self.export.as_ref().map_err(report)?;

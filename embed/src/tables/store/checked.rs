@@ -13,13 +13,17 @@ use std::{
     io::{self, ErrorKind},
     mem,
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    sync::{
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
 };
 
 use redb::StorageBackend;
 
 use super::stamps;
-use crate::state::Flag;
+use crate::state::{Flag, disk::DamagedPage};
 
 pub(super) const PAGE: u64 = 4096;
 const GROUP: u64 = PAGE / 4;
@@ -40,6 +44,7 @@ const SYNC_EVERY: usize = 256;
 
 thread_local! {
     static IS_WRITER: Cell<bool> = const { Cell::new(false) };
+    static IS_READER: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs a write transaction. redb's readers also write pages, to make room in its cache, but must not wait for the disk.
@@ -50,12 +55,26 @@ pub(super) fn as_writer<T>(transaction: impl FnOnce() -> T) -> T {
     result
 }
 
+/// Runs a read of committed pages, which unwinds from a damaged one. After an error, redb would refuse all other pages.
+///
+/// redb holds no lock while it reads a page. If a later version does, the next access panics, which counts as damage.
+#[inline]
+pub(super) fn as_reader<T>(read: impl FnOnce() -> T) -> Result<T, DamagedPage> {
+    IS_READER.set(true);
+    let caught = catch_unwind(AssertUnwindSafe(read));
+    IS_READER.set(false);
+
+    caught.map_err(|payload| *payload.downcast().unwrap_or_else(|other| resume_unwind(other)))
+}
+
 #[derive(Debug)]
 pub(super) struct CheckedFile {
     file: Arc<dyn StorageBackend>,
+    /// The number of pages that the file has, unless something else has truncated it.
+    page_count: AtomicU64,
     pages: Mutex<Pages>,
     stamp: Mutex<Stamp>,
-    /// The first damage that a read has found.
+    /// The first damage that redb was told of.
     damage: OnceLock<String>,
     /// The owner has given the file up, so errors no longer say anything about it.
     is_closed: Flag,
@@ -91,6 +110,7 @@ impl CheckedFile {
     pub(super) fn new(file: Arc<dyn StorageBackend>) -> io::Result<Self> {
         let stamp = Stamp { counter: stamps::first(&*file)?.unwrap_or(0), is_raised: false };
         Ok(Self {
+            page_count: AtomicU64::new(pages_in(&*file)?),
             file,
             pages: Mutex::default(),
             stamp: Mutex::new(stamp),
@@ -121,8 +141,8 @@ impl CheckedFile {
         self.refuses_access.set(true);
     }
 
-    pub(super) fn page_count(&self) -> io::Result<u64> {
-        Ok(self.len()? / PAGE)
+    pub(super) fn page_count(&self) -> u64 {
+        self.page_count.load(Relaxed)
     }
 
     /// Returns those of the `pages` in the file that cannot be read or have a wrong checksum, whether redb uses them or
@@ -164,6 +184,10 @@ impl CheckedFile {
     }
 
     fn damaged(&self, what: String) -> io::Error {
+        if cfg!(panic = "unwind") && IS_READER.get() && !self.is_closed() {
+            resume_unwind(Box::new(DamagedPage(what)));
+        }
+
         self.damage.get_or_init(|| what.clone());
         io::Error::new(ErrorKind::InvalidData, what)
     }
@@ -236,6 +260,12 @@ impl CheckedFile {
     }
 }
 
+/// Returns the number of pages in `file`, without those that hold checksums.
+fn pages_in(file: &dyn StorageBackend) -> io::Result<u64> {
+    let pages = file.len()? / PAGE;
+    Ok(pages - pages.div_ceil(GROUP + 1))
+}
+
 /// Returns the offset of a page in the file.
 const fn position(page: u64) -> u64 {
     (page + page / GROUP + 1) * PAGE
@@ -268,8 +298,7 @@ fn first_page(offset: u64, len: usize) -> io::Result<Option<u64>> {
 
 impl StorageBackend for CheckedFile {
     fn len(&self) -> io::Result<u64> {
-        let pages = self.file.len()? / PAGE;
-        Ok((pages - pages.div_ceil(GROUP + 1)) * PAGE)
+        Ok(pages_in(&*self.file)? * PAGE)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -285,6 +314,7 @@ impl StorageBackend for CheckedFile {
         }
 
         self.file.set_len(end)?;
+        self.page_count.store(pages, Relaxed);
         if end > 0 { self.write_stamps(stamp.counter) } else { Ok(()) }
     }
 

@@ -79,7 +79,7 @@ pub(super) fn open(
 /// Reads all of the tables in the directory `state`, if it has any.
 ///
 /// # Errors
-/// [`Damaged`], or an error of the disk.
+/// [Damage](crate::state::disk::is_damage), or an error of the disk.
 pub(crate) fn verify_file(state: &Path) -> Result<(), StateError> {
     let file = match File::open(state.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, mem, sync::PoisonError};
 use quorate_core::StateError;
 
 use super::{FILE, Shared, checked::bytes_of, opening::Inspection};
-use crate::state::{Damaged, disk::Rejected};
+use crate::state::disk::{Rejected, is_damage};
 
 /// The pages that each step reads: 2 MiB.
 const STEP_PAGES: u64 = 512;
@@ -40,7 +40,7 @@ impl Shared {
             scrub.steps = 0;
         }
 
-        let count = self.file.page_count()?;
+        let count = self.file.page_count();
         let pages = scrub.next_page.min(count)..(scrub.next_page + STEP_PAGES).min(count);
         self.dir.evict(FILE, bytes_of(&pages));
         scrub.suspects.extend(self.file.wrong_pages(pages.clone()));
@@ -63,7 +63,7 @@ impl Shared {
         // A page and its checksum disagree while they are being written.
         let writing = self.database();
         writing.as_ref().ok_or(Rejected::Closed)?;
-        let count = self.file.page_count()?;
+        let count = self.file.page_count();
         suspects.retain(|page| *page < count && !self.file.wrong_pages(*page..*page + 1).is_empty());
 
         let is_judged =
@@ -81,7 +81,7 @@ impl Shared {
         scrub.damage = match inspection.and_then(|inspection| inspection.verify_rows()) {
             Ok(()) => None,
             // A sector that cannot be read is as bad as a wrong one.
-            Err(error) if error.is::<Damaged>() || error.is::<std::io::Error>() => Some(error.to_string()),
+            Err(error) if is_damage(&error) || error.is::<std::io::Error>() => Some(error.to_string()),
             Err(error) => return Err(error),
         };
         scrub.judged = suspects;

@@ -10,7 +10,7 @@ use redb::{
 
 use super::{
     BASE, ByteTable, RECENT, Result,
-    checked::CheckedFile,
+    checked::{CheckedFile, as_reader},
     guard,
     layout::Layout,
     run::{KeyHash, Run},
@@ -114,7 +114,11 @@ impl Stored {
     /// Runs code that reads the file.
     #[inline]
     pub(in crate::tables) fn guard<T>(&self, read: impl FnOnce() -> Result<T>) -> Result<T, StateError> {
-        guard(&self.file, read)
+        let read = || match as_reader(read) {
+            Ok(result) => result.map(Ok),
+            Err(page) => Ok(Err(page)),
+        };
+        Ok(guard(&self.file, read)??)
     }
 }
 

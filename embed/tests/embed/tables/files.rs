@@ -1,17 +1,27 @@
 //! Tables whose files are lost, damaged, outdated or another node's.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::Duration};
 
-use quorate::{Error, ProblemKind, backup::Recovery, testing::Cluster};
+use quorate::{
+    Error, ProblemKind,
+    backup::Recovery,
+    tables::{Table, TableApp, Tx},
+    testing::Cluster,
+};
+use tokio::time::sleep;
 
 use super::{Journal, ROWS, append, cluster, count, eager, open, until_compacted};
-use crate::support::{Counter, copy_dir, has_problem, until};
+use crate::support::{Counter, Site, copy_dir, has_problem, until, within};
 
-/// Flips a bit in every copy of the rows' text.
 fn damage_rows(dir: &Path) {
+    damage(dir, b'x');
+}
+
+/// Flips a bit in every copy of the text that repeats `letter`.
+fn damage(dir: &Path, letter: u8) {
     let path = dir.join("state/tables");
     let mut bytes = fs::read(&path).unwrap();
-    bytes.chunks_mut(64).filter(|chunk| *chunk == [b'x'; 64]).for_each(|chunk| chunk[0] ^= 1);
+    bytes.chunks_mut(64).filter(|chunk| *chunk == [letter; 64]).for_each(|chunk| chunk[0] ^= 1);
     fs::write(path, bytes).unwrap();
 }
 
@@ -35,7 +45,7 @@ async fn an_idle_cluster_replaces_a_state_that_is_missing_outdated_or_truncated(
             until_compacted(cluster.node(position)).await;
         }
         // Every node's newest snapshot is then a marker at the end of its log.
-        tokio::time::sleep(std::time::Duration::from_secs(30)).await;
+        sleep(Duration::from_secs(30)).await;
         cluster.stop(0).await;
         mishap();
         cluster.restart([0]).await.unwrap();
@@ -54,12 +64,14 @@ async fn a_damaged_row_reaches_no_caller_and_is_repaired_without_a_restart() {
         damage_rows(&cluster.dir(0));
 
         let node = cluster.node(0);
+        let received = node.raft().snapshot_counts().received;
         if is_read {
             assert!(matches!(node.read(count).await, Err(Error::Unavailable(_))));
         } else {
             assert_eq!(append(node, 0).await, 50, "the reply of a sound replica");
         }
-        until(async || has_problem(node, ProblemKind::Damaged).await && node.is_ready().await).await;
+        until(async || node.raft().snapshot_counts().received > received && node.is_ready().await).await;
+        assert!(has_problem(node, ProblemKind::Damaged).await);
         assert_eq!(node.read(count).await.unwrap(), 50);
 
         cluster.restart([0]).await.unwrap();
@@ -123,16 +135,90 @@ async fn idle_damage_on_all_nodes_leaves_the_other_rows_available() {
     for node in (0..3).map(|position| cluster.node(position)) {
         until(async || has_problem(node, ProblemKind::Damaged).await).await;
     }
-    tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+    sleep(Duration::from_secs(60)).await;
 
-    // A node that is asked for a snapshot before it knows of its damage reads that page, and stands aside.
-    let mut answers = Vec::new();
     for node in (0..3).map(|position| cluster.node(position)) {
-        answers.extend(node.read(|view| view.len(ROWS)).await.ok());
+        assert_eq!(node.read(|view| view.len(ROWS)).await.unwrap(), 50);
         assert!(has_problem(node, ProblemKind::Damaged).await);
     }
-    answers.dedup();
-    assert_eq!(answers, [50]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_row_that_is_damaged_on_one_node_can_be_read_on_the_others_although_all_are_damaged() {
+    const TEXTS: Table<u8, String> = Table::new("texts");
+
+    struct Texts;
+
+    impl TableApp for Texts {
+        type Command = u8;
+        type Reply = ();
+        type Error = ();
+
+        fn apply(tx: &mut Tx, key: u8) -> Result<(), ()> {
+            tx.insert(TEXTS, key, char::from(key).to_string().repeat(10_000));
+            Ok(())
+        }
+    }
+
+    let cluster = Cluster::start_with(3, |builder, _| eager(builder).start_tables::<Texts>()).await.unwrap();
+    let damaged_keys = [b'b', b'f', b'j'];
+    for key in b'a'..=b'z' {
+        cluster.node(0).propose(key).await.unwrap().unwrap();
+    }
+
+    // The file keeps the last commands too, and the next checkpoint would meet damage there.
+    for _ in 0..30 {
+        cluster.node(0).propose(b'z').await.unwrap().unwrap();
+    }
+    sleep(Duration::from_secs(10)).await;
+    (0..3).for_each(|position| damage(&cluster.dir(position), damaged_keys[position]));
+
+    for _ in 0..3 {
+        for position in 0..3 {
+            for key in damaged_keys {
+                let read = cluster.node(position).read(move |view| view.get(TEXTS, key).unwrap().len()).await;
+                if key == damaged_keys[position] {
+                    assert!(matches!(read, Err(Error::Unavailable(_))), "{read:?}");
+                } else {
+                    assert_eq!(read.unwrap(), 10_000);
+                }
+            }
+            cluster.node(position).propose(b'z').await.unwrap().unwrap();
+        }
+        sleep(Duration::from_secs(20)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_is_truncated_while_its_node_runs_is_replaced() {
+    let start = |builder, _| eager(builder).table_cache_bytes(8 << 20).start_tables::<Journal>();
+    let cluster = Cluster::start_with(3, start).await.unwrap();
+    let node = cluster.node(0);
+    append(node, 50).await;
+    until_compacted(node).await;
+    sleep(Duration::from_secs(30)).await;
+
+    let file = fs::File::options().write(true).open(cluster.dir(0).join("state/tables")).unwrap();
+    file.set_len(12 << 10).unwrap();
+    until(async || node.raft().snapshot_counts().received > 0 && node.is_ready().await).await;
+    assert_eq!(node.read(count).await.unwrap(), 50);
+}
+
+#[tokio::test]
+async fn a_learner_repairs_itself_from_a_sole_voter() {
+    let site = Site::new(2);
+    let voter = eager(site.builder(0)).peers([&site.addresses[0]]).start_tables::<Journal>();
+    let voter = within(voter).await.unwrap();
+    voter.add_learner(&site.addresses[1]).await.unwrap();
+    let learner = within(eager(site.builder(1)).start_tables::<Journal>()).await.unwrap();
+    append(&voter, 50).await;
+    until_compacted(&learner).await;
+
+    let received = learner.raft().snapshot_counts().received;
+    damage_rows(&site.dir(1));
+    until(async || learner.read(count).await.is_ok() && learner.raft().snapshot_counts().received > received)
+        .await;
+    assert_eq!(learner.read(count).await.unwrap(), 50);
 }
 
 #[tokio::test(start_paused = true)]
@@ -162,7 +248,7 @@ async fn a_state_that_is_a_link_stays_on_its_volume() {
     let error = cluster.restart([0]).await.unwrap_err().to_string();
     assert!(error.contains("unmounted, which does not exist"), "{error}");
 
-    assert!(quorate::backup::verify_state(&cluster.dir(0)).unwrap_err().contains("does not exist"));
+    assert!(quorate::backup::verify_state(&cluster.dir(0), &[]).unwrap_err().contains("does not exist"));
 
     fs::remove_file(&state).unwrap();
     std::os::unix::fs::symlink(&target, &state).unwrap();
@@ -183,6 +269,14 @@ async fn a_state_that_is_a_link_stays_on_its_volume() {
         assert_eq!((state.is_symlink(), with_tables.count()), (true, kept));
         assert!(target.join("notes.txt").exists());
     }
+
+    // A crash has left the mark of a damaged state behind, after its file was moved.
+    let kept = target.join("quorate.kept.damaged/tables");
+    fs::rename(target.join("tables"), &kept).unwrap();
+    fs::write(target.join("quorate.damaged"), "").unwrap();
+    cluster.restart([0]).await.unwrap();
+    assert_eq!(cluster.node(0).read(count).await.unwrap(), 3);
+    assert!(kept.exists());
 }
 
 #[tokio::test]

@@ -213,6 +213,38 @@ async fn a_release_with_a_new_enum_field_agrees_with_the_previous_one_and_can_be
 }
 
 #[tokio::test]
+async fn a_new_enum_field_needs_a_new_version_only_if_unknown_fields_matter() {
+    #[derive(Default, Serialize, Deserialize)]
+    struct Flat<T> {
+        #[serde(flatten)]
+        order: T,
+    }
+
+    #[derive(Default, Serialize, Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Strict {
+        paid: u64,
+        coupon: Option<u32>,
+        #[serde(default)]
+        shipping: Shipping,
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let node = open::<Shop<u32, Flat<First>>>(dir).await.unwrap();
+    node.propose(Command::Touch(7)).await.unwrap().unwrap();
+    node.raft().snapshot().await.unwrap();
+    node.shutdown().await;
+
+    open::<Shop<u32, Flat<WithEnum>>>(dir).await.unwrap().shutdown().await;
+
+    let changed = open::<Shop<u32, Strict>>(dir).await;
+    assert!(matches!(changed, Err(Error::Stopped(Stopped::StateChanged { .. }))), "{changed:?}");
+    let changed = open::<Shop<u32, Strict, 2>>(dir).await;
+    assert_eq!(changed.unwrap().version(), 2);
+}
+
+#[tokio::test]
 async fn a_migration_can_rewrite_the_values_in_place() {
     const NOTES: Table<u32, Note> = Table::new("orders");
 
@@ -232,6 +264,10 @@ async fn a_migration_can_rewrite_the_values_in_place() {
         fn migrate(tx: &mut Tx, _: u32) {
             for (id, order) in tx.iter(Shop::<u32, First>::ORDERS).collect::<Vec<_>>() {
                 tx.insert(NOTES, id, Note { text: order.paid.to_string() });
+
+                // The table holds rows of both types meanwhile.
+                assert!(tx.get(NOTES, id).is_some());
+                assert_eq!(tx.get(Shop::<u32, First>::ORDERS, id + 1).is_some(), id < 1999);
             }
         }
     }

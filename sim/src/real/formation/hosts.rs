@@ -26,7 +26,7 @@ use super::{
     rollback::{self, Rollback},
     rollout::Rollout,
     splits::{self, Archive},
-    state_dir::with_state_of,
+    state_dir::{watch_damage, with_state_of},
 };
 use crate::{
     real::env::{Flag, Gate, Nemesis, Network, Process, Run, Server, Transports, lock, sleep},
@@ -333,6 +333,11 @@ impl World {
             let (process, probe) =
                 (process.clone(), divergence::probe_start(self.clone(), slot, builder.health()));
             self.run.spawn(async move { process.ended.unless(probe).await.unwrap_or_default() });
+        }
+        if self.plan.has_tables {
+            let process = process.clone();
+            let watch = watch_damage(self.clone(), slot, builder.health());
+            self.run.spawn(async move { process.ended.unless(watch).await.unwrap_or_default() });
         }
         let node =
             match process.terminate.unless((self.launch)(builder, release, slot, process.clone())).await {

@@ -51,6 +51,7 @@ pub(super) struct Plan {
     pub(super) is_state_large: bool,
     pub(super) event_buffer: usize,
     pub(super) wrong_clock: Option<WrongClock>,
+    pub(super) has_tables: bool,
     pub(super) table_cache: usize,
     /// The only host that loses data, if tables can be lost. The history does not know whether they are intact.
     pub(super) victim: Option<usize>,
@@ -195,6 +196,7 @@ impl Plan {
             is_state_large: Rng::new(options.seed, Purpose::LargeState).chance(0.4),
             event_buffer: 1,
             wrong_clock: None,
+            has_tables: false,
             table_cache: 0,
             victim: None,
             learner: None,
@@ -308,6 +310,7 @@ impl Plan {
     /// Adds the settings and troubles for a service that has tables.
     pub(super) fn with_tables(mut self, options: &Options) -> Self {
         let rng = &mut Rng::new(options.seed, Purpose::Disk);
+        self.has_tables = true;
         self.table_cache = rng.pick(&[0, 32 << 10, 32 << 20]);
         self.snapshots.automatic = !options.without.contains(&Without::Snapshots);
         self.snapshots.hold_bytes = rng.pick(&[0, 1 << 10, 1 << 30]);

@@ -1,20 +1,23 @@
 //! The directory of a node's tables on a simulated disk, and what can happen to it.
 
-use std::{any::Any, io, path::Path};
+use std::{any::Any, io, path::Path, sync::Arc};
 
-use quorate::cluster::environment::StateDir;
+use quorate::{Health, ProblemKind, cluster::environment::StateDir};
 use quorate_storage_memory::conformance::Disk;
 use quorate_storage_redb::Directory as _;
 use redb::{StorageBackend, backends::InMemoryBackend};
 
-use super::{STATES_DAMAGED, disk::DataDir};
-use crate::real::env::lock;
+use super::{STATES_DAMAGED, disk::DataDir, hosts::World};
+use crate::real::env::{lock, sleep};
 
 /// The disk has no directories, so the names of the state's files start with this.
 const PREFIX: &str = "state/";
 
 /// The node creates this file when it finds its state damaged.
 const DAMAGED: &str = "quorate.damaged";
+
+/// In µs.
+const STATUS_INTERVAL: u64 = 1_000_000;
 
 /// Returns a copy of `disk` with the state of `other`.
 pub(super) fn with_state_of(disk: &Disk, other: &Disk) -> io::Result<Disk> {
@@ -31,17 +34,29 @@ pub(super) fn with_state_of(disk: &Disk, other: &Disk) -> io::Result<Disk> {
     Ok(mixed)
 }
 
+/// Waits until a node reports damage. If no command needs the page, nothing on its disk shows that.
+pub(super) async fn watch_damage(world: Arc<World>, slot: usize, health: Health) {
+    while !health.status().await.problems.iter().any(|problem| problem.kind == ProblemKind::Damaged) {
+        sleep(STATUS_INTERVAL).await;
+    }
+    world.note_damage(slot);
+}
+
+impl World {
+    /// Checks that a node which has found damage has a reason to.
+    fn note_damage(&self, slot: usize) {
+        self.run.add_named(STATES_DAMAGED, 1);
+        if !lock(&self.hosts[slot].state).may_be_damaged {
+            let what = format!("slot {slot} finds its tables damaged, though only a crash has hit them");
+            self.run.fail("tables", what);
+        }
+    }
+}
+
 impl DataDir {
     fn note_damage(&self) {
-        let slot = self.server.slot;
-        if !self.process.is_alive() {
-            return;
-        }
-
-        self.world.run.add_named(STATES_DAMAGED, 1);
-        if !lock(&self.world.hosts[slot].state).may_be_damaged {
-            let what = format!("slot {slot} finds its tables damaged, though only a crash has hit them");
-            self.world.run.fail("tables", what);
+        if self.process.is_alive() {
+            self.world.note_damage(self.server.slot);
         }
     }
 }
