@@ -69,6 +69,11 @@ pub(super) async fn run(
                 return stop(presence, defeat.reason, |state| state.rival = Some(defeat.rival)).await;
             }
         }
+
+        // A node that installs a large snapshot has no current view for minutes, and must not advise a recovery.
+        if client.leader().is_some() {
+            warnings.had_leader = Instant::now();
+        }
         warnings.log(presence, view.as_deref(), &answers);
 
         if let Some(reason) = stop_if_superseded(presence, &mut answers).await {
@@ -172,7 +177,6 @@ impl Warnings {
             let others = state.others().filter(|member| !view.list.standbys.contains(&member.id));
             let missing = missing_from(&presence.settings.peers, others);
 
-            self.had_leader = Instant::now();
             if self.unlisted.is_due(&missing) && !missing.is_empty() {
                 let may_be_copy = presence.lock().has_moved || !state.avoided.is_empty();
                 let unless = if may_be_copy {

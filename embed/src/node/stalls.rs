@@ -1,6 +1,6 @@
 //! Notices that the state machine is stuck in the application's code. The runtime gets leadership away from it.
 
-use std::pin::pin;
+use std::{pin::pin, sync::atomic::Ordering::Relaxed};
 
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
@@ -17,7 +17,13 @@ impl NodeShared {
         loop {
             sleep(self.policy.tick).await;
             let mut probe = pin!(self.probe());
+            let restored = self.monitor.restored_bytes.load(Relaxed);
             if !self.stalls_before(&mut probe).await {
+                continue;
+            }
+
+            // A large snapshot takes minutes, and a restart would only begin it again.
+            if self.monitor.restored_bytes.load(Relaxed) != restored {
                 continue;
             }
 

@@ -12,7 +12,7 @@ mod release;
 mod snapshot;
 mod switching;
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -459,7 +459,8 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     }
 
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
-        let is_whole = self.restore_all(state).inspect_err(|error| {
+        let mut state = Counted { source: state, monitor: self.monitor.clone() };
+        let is_whole = self.restore_all(&mut state).inspect_err(|error| {
             if let Some(reason) = error.downcast_ref::<Stopped>() {
                 self.monitor.fail(reason.clone());
             }
@@ -481,6 +482,20 @@ impl<M: StateMachine> StateMachine for Replica<M> {
         }
         self.publish(before.plus(1));
         Ok(())
+    }
+}
+
+/// Shows the node that a restore makes progress.
+struct Counted<'a> {
+    source: &'a mut dyn Source,
+    monitor: Arc<Monitor>,
+}
+
+impl Source for Counted<'_> {
+    fn read(&mut self, out: &mut [u8]) -> Result<usize, StateError> {
+        let read = self.source.read(out)?;
+        self.monitor.restored_bytes.fetch_add(read as u64, Relaxed);
+        Ok(read)
     }
 }
 

@@ -65,12 +65,14 @@ pub(crate) struct Monitor {
     pub(crate) has_unknown_variants: Flag,
     /// The tables are damaged, and must be replaced by a peer's.
     pub(crate) is_damaged: Flag,
-    /// They are, but only in pages that no command or read has needed, so they still serve.
+    /// They are, but only in pages that no command has needed, so they still serve.
     pub(crate) has_idle_damage: Flag,
     /// This node's disk is full, apart from a reserve.
     pub(crate) is_space_low: Flag,
     /// The log says so of some voter.
     pub(crate) is_out_of_space: Flag,
+    /// How much the replica has read from snapshots.
+    pub(crate) restored_bytes: AtomicU64,
     /// The parts of the tables' [`Usage`].
     usage: [AtomicU64; 3],
 }

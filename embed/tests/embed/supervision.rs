@@ -67,6 +67,55 @@ async fn a_command_that_hangs_is_named_until_it_returns() {
     until(async || node.status().await.problems.is_empty()).await;
 }
 
+#[tokio::test]
+async fn a_slow_restore_is_no_stall() {
+    static IS_SLOW: AtomicU32 = AtomicU32::new(0);
+
+    #[derive(Clone, Serialize, Deserialize)]
+    #[serde(from = "String")]
+    struct Page(String);
+
+    impl From<String> for Page {
+        fn from(text: String) -> Self {
+            std::thread::sleep(Duration::from_millis(100) * IS_SLOW.load(SeqCst));
+            Self(text)
+        }
+    }
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Book(Vec<Page>);
+
+    impl App for Book {
+        type Command = ();
+        type Reply = ();
+
+        fn apply(&mut self, (): ()) {
+            self.0 = vec![Page("x".repeat(64 << 10)); 40];
+        }
+    }
+
+    let site = Site::new(3);
+    let nodes = site.start_each(|builder| builder, |_| Book::default()).await;
+    let leader = &nodes[leader(&nodes).await];
+    let follower = nodes.iter().find(|node| node.id() != leader.id()).unwrap();
+    follower.propose(()).await.unwrap();
+    let snapshot = leader.raft().snapshot().await.unwrap();
+
+    IS_SLOW.store(1, SeqCst);
+    let began = Instant::now();
+    let watch = async {
+        loop {
+            assert!(!has_problem(follower, ProblemKind::Stalled).await);
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::select! {
+        replaced = follower.raft().replace_state(vec![leader.id()], snapshot.index) => replaced.unwrap(),
+        () = watch => {}
+    }
+    assert!(began.elapsed() >= Duration::from_secs(4), "the state was not restored");
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_leaders_task_that_panics_restarts_with_a_backoff() {
     let cluster = Cluster::start_with(1, |builder, _| builder.start(Counter(0))).await.unwrap();

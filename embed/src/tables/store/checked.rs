@@ -37,7 +37,7 @@ const HEADER: usize = SECTOR - 4;
 pub(super) const FIRST_STAMP: u64 = position(0) + 2 * SECTOR as u64;
 
 /// redb writes its pages in no order. Up to this many are collected and sorted, so that the disk can merge neighbours.
-const MAX_PENDING: usize = 4096;
+const MAX_PENDING: usize = 1024;
 
 /// The file is synced after this many pages, because a write to the log waits for all data of a concurrent sync.
 const SYNC_EVERY: usize = 256;
@@ -79,6 +79,8 @@ pub(super) struct CheckedFile {
     /// The owner has given the file up, so errors no longer say anything about it.
     is_closed: Flag,
     refuses_access: Flag,
+    /// A snapshot is being imported. The node serves nothing meanwhile, so its log may wait for a longer sync.
+    pub(super) is_loading: Flag,
 }
 
 #[derive(Debug)]
@@ -117,6 +119,7 @@ impl CheckedFile {
             damage: OnceLock::new(),
             is_closed: Flag::default(),
             refuses_access: Flag::default(),
+            is_loading: Flag::default(),
         })
     }
 
@@ -209,7 +212,7 @@ impl CheckedFile {
 
         let mut joined = Vec::new();
         for (number, pages) in pending.chunks(SYNC_EVERY).enumerate() {
-            if number > 0 {
+            if number > 0 && !self.is_loading.get() {
                 self.file.sync_data()?;
             }
             for group in pages.chunk_by(|(a, _), (b, _)| a / GROUP == b / GROUP) {

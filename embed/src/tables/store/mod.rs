@@ -71,7 +71,7 @@ const LAYOUT: TableDefinition<'_, (), &[u8]> = TableDefinition::new("layout");
 const CHECKPOINT: TableDefinition<'_, (), &[u8]> = TableDefinition::new("checkpoint");
 
 /// How much of a snapshot is committed at a time.
-const LOAD_BYTES: u64 = 64 << 20;
+const LOAD_BYTES: u64 = 32 << 20;
 
 /// Without commands, each step of a fold is this many times as large.
 const IDLE_FOLD_STEPS: u64 = 4;
@@ -175,6 +175,7 @@ impl TableFile {
         let mut row = Vec::new();
         let mut has_more = true;
 
+        self.0.file.is_loading.set(true);
         while has_more {
             let change = |writer: &mut Writer<'_>| {
                 let mut summary = writer.before.summary.clone();
@@ -196,6 +197,7 @@ impl TableFile {
             };
             self.0.write(change, |_| {})?;
         }
+        self.0.file.is_loading.set(false);
         Ok(())
     }
 
