@@ -9,7 +9,7 @@
 
 use std::{
     cell::Cell,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::{self, ErrorKind},
     mem,
     ops::Range,
@@ -90,12 +90,14 @@ struct Stamp {
     is_raised: bool,
 }
 
-/// The pages that are not in the file yet, by number.
+/// The pages on their way into the file, by number.
 #[derive(Default, Debug)]
 struct Pages {
     pending: BTreeMap<u64, Vec<u8>>,
     /// Those that the writer is writing.
     flushing: Arc<Vec<(u64, Vec<u8>)>>,
+    /// The pages that the current transaction has put into the file.
+    written: BTreeSet<u64>,
     /// The buffers of written pages. If they were freed, the allocator would keep a set for every checkpoint thread.
     spare: Vec<Vec<u8>>,
 }
@@ -210,8 +212,11 @@ impl CheckedFile {
             self.raise_stamps()?;
         }
 
+        let changed: Vec<_> =
+            pending.iter().filter(|(page, bytes)| !self.has_written(*page, bytes)).collect();
+
         let mut joined = Vec::new();
-        for (number, pages) in pending.chunks(SYNC_EVERY).enumerate() {
+        for (number, pages) in changed.chunks(SYNC_EVERY).enumerate() {
             if number > 0 && !self.is_loading.get() {
                 self.file.sync_data()?;
             }
@@ -232,10 +237,23 @@ impl CheckedFile {
                 self.file.write(checksum_position(first), sums.as_flattened())?;
             }
         }
+
         let pages = &mut *self.pages();
+        pages.written.extend(changed.into_iter().map(|(page, _)| *page));
         pages.flushing = Arc::default();
         pages.spare.extend(Arc::unwrap_or_clone(pending).into_iter().map(|(_, buffer)| buffer));
         Ok(())
+    }
+
+    /// Returns whether this transaction has already written these `bytes`. When it commits, redb writes every page again
+    /// that its cache has had no room for. What an earlier one wrote does not count, because its sync may have failed.
+    fn has_written(&self, page: u64, bytes: &[u8]) -> bool {
+        if !self.pages().written.contains(&page) {
+            return false;
+        }
+
+        let mut stored = [0; PAGE as usize];
+        self.file.read(position(page), &mut stored).is_ok() && stored == bytes
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
@@ -307,6 +325,7 @@ impl StorageBackend for CheckedFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let pages = len.div_ceil(PAGE);
         self.pages().pending.split_off(&pages);
+        self.pages().written.split_off(&pages);
 
         // The old stamp would stay behind in a page that counts as never written.
         let stamp = self.stamp();
@@ -348,6 +367,7 @@ impl StorageBackend for CheckedFile {
         let Some(first) = first_page(offset, data.len())? else {
             self.flush()?;
             self.stamp().is_raised = false;
+            self.pages().written.clear();
 
             let (intact, mut header) = self.header()?;
             header[offset as usize..][..data.len()].copy_from_slice(data);
@@ -436,6 +456,25 @@ mod tests {
         fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
             self.0.write(offset, data)
         }
+    }
+
+    #[test]
+    fn a_transaction_writes_an_unchanged_page_once() {
+        let raw = Arc::new(InMemoryBackend::new());
+        let file = CheckedFile::new(raw.clone()).unwrap();
+        file.set_len(2 * PAGE).unwrap();
+
+        // A write of the page restores its checksum.
+        let is_written = |byte: u8| {
+            raw.write(checksum_position(1), &[0; 4]).unwrap();
+            file.write(PAGE, &[byte; PAGE as usize]).unwrap();
+            file.sync_data().unwrap();
+            file.wrong_pages(1..2).is_empty()
+        };
+        assert_eq!([7, 7, 8].map(is_written), [true, false, true]);
+
+        file.write(0, &[1]).unwrap();
+        assert!(is_written(8), "the header has ended the transaction");
     }
 
     #[test]
