@@ -236,7 +236,7 @@ use crate::format::hash;
 ///   instead of cloning. It still clones for a backup, a new version or a requested snapshot, or if no follower
 ///   supplies one in time.
 /// - Each hash covers the whole state. The timers above slow down, so that they spend at most 1% of the time on
-///   it, but each snapshot in the cluster needs one too. The leader also hashes, so writes pause for about 1 ms
+///   it, but each snapshot in the cluster needs one too. The leader also hashes, so writes pause for 1 to 4 ms
 ///   per MB. Override [`state_hash`](App::state_hash) to maintain it incrementally or to disable the checks.
 ///
 /// [Tables](crate::tables) have neither cost.

@@ -96,8 +96,8 @@
 //! | Give a key a [type of its own](key!) | That is stored alike |
 //!
 //! An enum field's default is part of the row's hash, so do not add or change it once rows have that field. A new
-//! enum field needs a new version if its struct denies unknown fields or collects them in a map, or if the row has a
-//! required field with the same name. Without one, a start that replays such a write [fails](self#upgrades).
+//! enum field must be an `Option` if its struct denies unknown fields or collects them in a map, or if the row has a
+//! required field with the same name. Otherwise a start that replays such a write [fails](self#upgrades).
 //!
 //! # Upgrades
 //!

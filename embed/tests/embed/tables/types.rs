@@ -213,7 +213,7 @@ async fn a_release_with_a_new_enum_field_agrees_with_the_previous_one_and_can_be
 }
 
 #[tokio::test]
-async fn a_new_enum_field_needs_a_new_version_only_if_unknown_fields_matter() {
+async fn a_struct_that_denies_unknown_fields_can_add_only_an_optional_enum() {
     #[derive(Default, Serialize, Deserialize)]
     struct Flat<T> {
         #[serde(flatten)]
@@ -222,11 +222,11 @@ async fn a_new_enum_field_needs_a_new_version_only_if_unknown_fields_matter() {
 
     #[derive(Default, Serialize, Deserialize)]
     #[serde(deny_unknown_fields)]
-    struct Strict {
+    struct Strict<T> {
         paid: u64,
         coupon: Option<u32>,
         #[serde(default)]
-        shipping: Shipping,
+        shipping: T,
     }
 
     let dir = tempfile::tempdir().unwrap();
@@ -238,9 +238,9 @@ async fn a_new_enum_field_needs_a_new_version_only_if_unknown_fields_matter() {
 
     open::<Shop<u32, Flat<WithEnum>>>(dir).await.unwrap().shutdown().await;
 
-    let changed = open::<Shop<u32, Strict>>(dir).await;
+    let changed = open::<Shop<u32, Strict<Shipping>, 2>>(dir).await;
     assert!(matches!(changed, Err(Error::Stopped(Stopped::StateChanged { .. }))), "{changed:?}");
-    let changed = open::<Shop<u32, Strict, 2>>(dir).await;
+    let changed = open::<Shop<u32, Strict<Option<Shipping>>, 2>>(dir).await;
     assert_eq!(changed.unwrap().version(), 2);
 }
 
