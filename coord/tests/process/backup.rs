@@ -540,6 +540,9 @@ async fn inspect_finds_tables_that_are_damaged_or_missing() {
     bytes.chunks_mut(64).filter(|chunk| *chunk == [b'x'; 64]).for_each(|chunk| chunk[0] ^= 1);
     fs::write(&file, &bytes).unwrap();
     assert!(failed(&run(&["inspect"], &[&data])).contains("are damaged"));
+    let report: Value = serde_json::from_slice(&run(&["inspect", "--json"], &[&data]).stdout).unwrap();
+    assert_eq!(report["sound"], false);
+    assert!(report["problem"].as_str().unwrap().contains("are damaged"), "{report}");
     assert_eq!(fs::read(&file).unwrap(), bytes, "nothing is changed");
 
     fs::remove_dir_all(data.join("state")).unwrap();

@@ -6,7 +6,12 @@ use std::{
     time::Duration,
 };
 
-use quorate::{App, Builder, Node, core::Index, testing::Cluster};
+use bytes::Bytes;
+use quorate::{
+    App, Builder, Node,
+    core::{Entry, Frozen, Index, Sink, Source, StateError, StateMachine},
+    testing::Cluster,
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -53,17 +58,20 @@ impl<const IS_HASHED: bool> App for Total<IS_HASHED> {
     }
 }
 
+fn count_as_large(builder: Builder) -> Builder {
+    builder.hooks(|hooks| hooks.large_state_bytes = Some(0)).config(|config| {
+        config.snapshots.entries = ENTRIES;
+        config.snapshots.keep_entries = 0;
+    })
+}
+
 /// Starts `nodes` nodes whose state counts as large. Node 0 leads.
 async fn start<const IS_HASHED: bool>(
     nodes: usize,
     configure: fn(Builder, usize) -> Builder,
 ) -> Cluster<Total<IS_HASHED>> {
     let cluster = Cluster::start_with(nodes, move |builder, position| {
-        let builder = builder.hooks(|hooks| hooks.large_state_bytes = Some(0)).config(|config| {
-            config.snapshots.entries = ENTRIES;
-            config.snapshots.keep_entries = 0;
-        });
-        configure(builder, position).start(Total { total: 0, position: Cell::new(None) })
+        configure(count_as_large(builder), position).start(Total { total: 0, position: Cell::new(None) })
     });
     let cluster = cluster.await.unwrap();
 
@@ -169,6 +177,49 @@ async fn a_leader_that_keeps_a_differing_state_takes_its_own() {
     write(cluster.node(0)).await;
     until_compacted(cluster.node(0)).await;
     assert_eq!(clones_of(0).len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_leader_of_a_hand_written_machine_takes_its_own() {
+    struct Empty;
+
+    impl StateMachine for Empty {
+        type Command = Bytes;
+        type Reply = Bytes;
+
+        fn apply(&mut self, _: &Entry) -> Bytes {
+            Bytes::new()
+        }
+
+        fn state_hash(&self) -> Option<u64> {
+            Some(0)
+        }
+
+        fn freeze(&self) -> Option<Box<dyn Frozen>> {
+            Some(Box::new(Self))
+        }
+
+        fn restore(&mut self, _: &mut dyn Source) -> Result<(), StateError> {
+            Ok(())
+        }
+    }
+
+    impl Frozen for Empty {
+        fn write(&self, _: &mut dyn Sink) -> Result<(), StateError> {
+            Ok(())
+        }
+    }
+
+    let cluster = Cluster::start_with(3, |builder, _| count_as_large(builder).start_machine(|| Empty));
+    let cluster = cluster.await.unwrap();
+    sleep(Duration::from_secs(20)).await;
+
+    let leader = cluster.node(cluster.leader().await);
+    for _ in 0..ENTRIES {
+        leader.propose(Bytes::new()).await.unwrap();
+    }
+    until(async || leader.raft().status().await.unwrap().raft.base.index >= Index(ENTRIES / 2)).await;
+    assert_eq!(leader.raft().snapshot_counts().received, 0);
 }
 
 #[tokio::test(start_paused = true)]
