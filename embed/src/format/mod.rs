@@ -8,7 +8,7 @@
 //! | `hash`, `fingerprint`, `walk` | Hash and compare serde values |
 //! | `names`, `trace` | Find the variants and fields that a type can decode |
 //! | `values` | Tells whether decoding loses data |
-//! | `row` | Hashes the value in a row of a table |
+//! | `row`, `weight` | Hash the value in a row of a table, and estimate its size |
 //! | `batch` | Joins several commands, or their replies |
 //! | `envelope` | Carries the time, a seed and a fence through the log |
 //! | `stream` | Adapts a snapshot's source and sink to `std::io` |
@@ -27,6 +27,7 @@ mod tagged;
 pub(crate) mod trace;
 pub(crate) mod values;
 mod walk;
+pub(crate) mod weight;
 
 pub use codec::{CodecError, decode, encode};
 pub(crate) use codec::{Formats, encode_command, printable, refusal_in, write_command};

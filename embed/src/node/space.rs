@@ -62,6 +62,12 @@ enum Level {
 }
 
 impl Measurement {
+    /// Returns how a state in memory uses the disk. Its log can only be compacted if another snapshot fits.
+    const fn usage_in_memory(self) -> Usage {
+        let needed = self.largest_snapshot.saturating_sub(self.partial_snapshot);
+        Usage { bytes: self.largest_snapshot, needed, reusable: 0 }
+    }
+
     /// Returns by how much the state can still grow, before the reserve.
     const fn room(self, usage: Usage) -> u64 {
         (self.state.free + usage.reusable).saturating_sub(usage.needed)
@@ -100,25 +106,14 @@ impl NodeShared {
                 continue;
             };
 
-            let usage = self.usage(measurement);
+            let usage =
+                if self.kind.is_on_disk() { self.monitor.usage() } else { measurement.usage_in_memory() };
             let former = level;
             level = measurement.level(usage, former);
             self.show_level(level, former, measurement);
 
             let room = measurement.room(usage).min(measurement.log.free);
             sleep(if room < SHORT_PAUSE_BELOW { SHORT_PAUSE } else { PAUSE }).await;
-        }
-    }
-
-    fn usage(&self, Measurement { largest_snapshot, partial_snapshot, .. }: Measurement) -> Usage {
-        if self.kind.is_on_disk() {
-            return self.monitor.usage();
-        }
-        // The log can only be compacted if another snapshot fits.
-        Usage {
-            bytes: largest_snapshot,
-            needed: largest_snapshot.saturating_sub(partial_snapshot),
-            reusable: 0,
         }
     }
 
@@ -165,9 +160,17 @@ impl NodeShared {
 
     /// While this node's disk is full, drops its log and gives that space back. Never returns.
     pub(super) async fn shrink_log(&self) {
-        let mut reclaimed = Index(0);
         loop {
             self.monitor.until(|_| self.monitor.is_space_low.get().then_some(())).await;
+            self.shrink_log_while_full().await;
+        }
+    }
+
+    async fn shrink_log_while_full(&self) {
+        // Reclaiming blocks commits while it moves the remaining entries, so it waits until the log is shorter.
+        let mut reclaimed = self.raft.status().await.map_or(Index(0), |status| status.raft.base.index);
+
+        while self.monitor.is_space_low.get() {
             self.guard.drop_log_through(self.raft.progress().borrow().applied);
 
             let next_round = Instant::now() + self.policy.tick * TICKS_PER_COMPARISON;
@@ -223,6 +226,20 @@ mod tests {
         let levels = |former| [300, 200, 140, 100].map(|free| level(free, Usage::default(), former));
         assert_eq!(levels(Level::Enough), [Level::Enough, Level::Short, Level::Short, Level::Full]);
         assert_eq!(levels(Level::Full), [Level::Enough, Level::Short, Level::Full, Level::Full]);
+    }
+
+    #[test]
+    fn the_written_part_of_a_snapshot_is_not_counted_twice() {
+        let level = |free, written| {
+            let measurement = Measurement {
+                largest_snapshot: 1000 * MIB,
+                partial_snapshot: written * MIB,
+                ..Measurement::of(Space { free: free * MIB, capacity: 1 << 40 })
+            };
+            measurement.level(measurement.usage_in_memory(), Level::Enough)
+        };
+        assert_eq!([level(1500, 0), level(600, 900)], [Level::Enough; 2]);
+        assert_eq!(level(600, 0), Level::Full);
     }
 
     #[test]

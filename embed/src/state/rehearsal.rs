@@ -20,7 +20,7 @@ pub(super) fn migrate<S: Typed>(
     let mut executor = executor.clone();
     check_timers::<S>(&executor.timeline, true)?;
 
-    catch(|| executor.migrate::<S>(copy, switch)).map_err(|panic| format!("`migrate` {panic}"))?;
+    catch(|| executor.migrate::<S>(copy, switch)).map_err(|panic| format!("the migration {panic}"))?;
     executor.error.map_or(Ok(()), Err)
 }
 

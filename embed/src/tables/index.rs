@@ -27,6 +27,9 @@ use crate::{
 /// It is not UTF-8, so no table has it in its name.
 const SEPARATOR: u8 = 0xfd;
 
+/// A function that returns the same this often counts as deterministic.
+const REPETITIONS: usize = 48;
+
 /// A secondary index: it finds the rows of a table whose values are `V` by a key `I` that follows from each value.
 ///
 /// ```
@@ -59,7 +62,7 @@ pub struct Index<I, V> {
 
 #[derive(Clone, Copy)]
 pub(super) struct Definition {
-    name: &'static str,
+    pub(super) name: &'static str,
     describe: Describe,
     is_unique: bool,
     since: u32,
@@ -221,8 +224,7 @@ impl View {
                 misfit(format_args!("the index `{}` of the table `{}` {why}", index.name, table.name))
             };
 
-            let is_declared =
-                || self.declared.is_none_or(|all| all.iter().any(|it| it.schema().name == table.name));
+            let is_declared = || self.declared.is_none_or(|declared| declared.find(table.name).is_some());
             if (index.since > 1 || index.until.is_some()) && !is_declared() {
                 return Err(wrong("has `since` or `until`, so the table must be listed in `TABLES`"));
             }
@@ -247,7 +249,8 @@ impl View {
             self.summary.names_from(&of_indexes).find(|stored| !expected.iter().any(|it| **it == stored[..]));
         unknown.map_or(Ok(()), |stored| {
             Err(misfit(format_args!(
-                "the definition of the table `{}` lacks its index `{}`. Drop an index with `Index::until`",
+                "the definition of the table `{}` lacks its index `{}` at this version. Drop an index with `Index::until`, \
+                 and keep its `since`",
                 table.name,
                 readable_name(stored)
             )))
@@ -257,7 +260,14 @@ impl View {
     /// Checks that the indexes have the entries of this row.
     pub(super) fn check_entries(&self, table: &Schema, key: &[u8], row: &[u8]) -> Result<(), StateError> {
         for index in self.indexes_of(table) {
-            if self.row(&self.entry(table, index, key, row)?.key)?.is_none() {
+            let entry = self.entry(table, index, key, row)?;
+            if self.row(&entry.key)?.is_some() {
+                continue;
+            }
+
+            // A function that is not deterministic would otherwise keep every node from starting its own release.
+            let is_same = |_| self.entry(table, index, key, row).is_ok_and(|again| again == entry);
+            if (0..REPETITIONS).all(is_same) {
                 return Err(self.changed_function(index, key));
             }
         }
@@ -287,8 +297,8 @@ impl View {
 
     fn changed_function(&self, index: &dyn AnyIndex, key: &[u8]) -> StateError {
         misfit(format_args!(
-            "the index `{}` has the row {} under another key, so its function has changed. Add an index with another \
-             name instead",
+            "the index `{}` has the row {} under another key, so its function has changed or is not deterministic. Add \
+             an index with another name instead",
             index.definition().name,
             self.summary.describe_row(key)
         ))
@@ -312,10 +322,9 @@ impl Tx {
                 continue;
             }
 
-            if let Some(old) = old
-                && !self.write(old.key.into(), None)?
-            {
-                return Err(self.changed_function(index, key));
+            if let Some(old) = old {
+                let stored = self.row(&old.key)?.ok_or_else(|| self.changed_function(index, key))?;
+                self.change_row(old.key.into(), Some(stored), None, row::encoded_len);
             }
             new.map(|new| self.add_entry(table, index.definition(), &new)).transpose()?;
         }
@@ -348,7 +357,7 @@ impl Tx {
     pub(super) fn drop_indexes(&mut self, name: &[u8], kept: &[Vec<u8>]) -> Result<(), StateError> {
         let stored: Vec<Raw> = self.summary.names_from(&prefix_of_indexes(name)).cloned().collect();
         for index in stored.iter().filter(|index| !kept.iter().any(|it| **it == index[..])) {
-            self.remove_rows(index.to_vec(), key::successor(index))?;
+            self.remove_rows((index.to_vec(), key::successor(index)), row::encoded_len)?;
         }
         Ok(())
     }
@@ -371,7 +380,7 @@ impl Tx {
         }
 
         let row = row::new(&entry.key, 0, &(row_key.len() as u32).to_le_bytes());
-        self.put(entry.key[..].into(), None, Some(row));
+        self.change_row(entry.key[..].into(), None, Some(row), row::encoded_len);
         self.note_types(name, index.describe);
         Ok(())
     }

@@ -76,11 +76,16 @@
 //! | A [type](#types) or an index does not fit | It fails as if it had [panicked](crate::App#panics) | [`Error::Refused`](crate::Error::Refused) |
 //! | A value would not [decode as itself](crate::App#encoding) | [`Error::Encode`](crate::Error::Encode), and no change | |
 //! | A unique index has the value already | [`Error::Conflict`](crate::Error::Conflict), and no change | |
-//! | A voter's disk is full, and the command writes more rows than it removes | [`Error::NoSpace`](crate::Error::NoSpace), and no change | |
+//! | A voter's disk is full, and the command does not [free space](#full-disks) | [`Error::NoSpace`](crate::Error::NoSpace), and no change | |
 //! | The caller has dropped the read | | It ends at its next call |
 //!
 //! A timer that writes such a value is dropped and [reported](crate::Status::problems), and a migration is not started.
 //! A full disk refuses neither.
+//!
+//! # Full disks
+//!
+//! While a voter's disk is full, a command may write as many bytes as it removes and overwrites, if it removes a row.
+//! Otherwise it may write half as many as it overwrites. So deletes go on, also those that update a counter.
 //!
 //! # Types
 //!
@@ -90,7 +95,7 @@
 //! | A release may | If |
 //! | --- | --- |
 //! | Add a field | It has `#[serde(default)]`, and that is zero, `None`, empty, or an enum's variant without contents |
-//! | Rename a field or a variant | It keeps the stored name, with `#[serde(rename)]` |
+//! | Rename a field or a variant | It keeps the stored name, with `#[serde(rename)]`. With an `alias`, the previous release cannot read new rows |
 //! | Remove a field | It is zero, `None` or empty in every row |
 //! | Widen a number in a value | |
 //! | Give a key a [type of its own](key!) | That is stored alike |
@@ -115,11 +120,13 @@
 // | `layer`, `merge` | Changes in memory, and their merge with the file |
 // | `row`, `catalog` | Check the types of a row, and of a table |
 // | `declared`, `recent` | Check a release at its start |
+// | `growth` | Tells which commands a full disk refuses |
 // | `rows`, `pace`, `export` | The engine, its back pressure, and its snapshots |
 // | `store` | The file |
 mod catalog;
 mod declared;
 mod export;
+mod growth;
 mod index;
 #[macro_use]
 mod key;
@@ -179,11 +186,14 @@ pub trait TableApp: 'static {
     /// See [`App::VERSION`](crate::App::VERSION).
     const VERSION: u32 = 1;
 
-    /// Declares the tables, as in `&[&USERS, &ORDERS]`, so that a release whose [types](self#types) or indexes do not fit
+    /// Declares all tables, as in `&[&USERS, &ORDERS]`, so that a release whose [types](self#types) or indexes do not fit
     /// the stored rows fails to start with [`Stopped::Incompatible`](crate::Stopped::Incompatible).
     ///
     /// A release with a new `VERSION` checks every row, as `migrate` would leave it, while a rollback is still possible.
     /// Any other start checks 1,000 rows of each table.
+    ///
+    /// Unless it is empty, the list must be complete. A stored table that it omits fails the start, so a renamed table does
+    /// not read as empty. A write fails its command if its table is not listed, or if the row does not fit the listed types.
     const TABLES: &'static [&'static dyn AnyTable] = &[];
 
     /// Applies one command. It must be [deterministic](crate::App#determinism). A [panic](crate::App#panics) undoes it.

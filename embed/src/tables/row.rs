@@ -3,12 +3,15 @@
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::layer::Raw;
-use crate::format::{CodecError, codec, hash::mix_bytes, row::RowHasher, values::lost_value};
+use crate::format::{CodecError, codec, hash::mix_bytes, row::RowHasher, values::lost_value, weight};
 
 const HASH_BYTES: usize = size_of::<u64>();
 
 /// Reads the value in the row of a key, or says why it does not fit.
 pub(super) type Read<V> = fn(&[u8], &[u8]) -> Result<V, String>;
+
+/// Estimates the size of the value in a row.
+pub(super) type Weigh = fn(&[u8]) -> u64;
 
 /// Returns the row of `key`, whose value has this hash and this encoding.
 pub(super) fn new(key: &[u8], value_hash: u64, encoded: &[u8]) -> Raw {
@@ -36,6 +39,22 @@ pub(super) fn read<V: Serialize + DeserializeOwned>(key: &[u8], row: &[u8]) -> R
     Ok(value)
 }
 
+/// Like [`read`], without the value.
+pub(super) fn check<V: Serialize + DeserializeOwned>(key: &[u8], row: &[u8]) -> Result<(), String> {
+    read::<V>(key, row).map(drop)
+}
+
+/// The [`Weigh`] of `V`. A row of another type can still be removed, and counts with its length.
+pub(super) fn weigh<V: Serialize + DeserializeOwned>(row: &[u8]) -> u64 {
+    let value = codec::decode::<V>(encoded_value(row)).ok();
+    value.as_ref().and_then(weight::of).unwrap_or_else(|| encoded_len(row))
+}
+
+/// The [`Weigh`] of the rows that every release encodes alike.
+pub(super) fn encoded_len(row: &[u8]) -> u64 {
+    encoded_value(row).len() as u64
+}
+
 /// The row has another order of a hash map, or comes from a release with other fields.
 fn check_nothing_lost<V: Serialize + DeserializeOwned>(
     value: &V,
@@ -51,7 +70,7 @@ fn check_nothing_lost<V: Serialize + DeserializeOwned>(
     match lost_value(encoded_value(row), &again) {
         // The hash leaves out the fields that are empty or have their default variant. Those may come and go.
         Some(path) if !has_hash(RowHasher::default().hash(value, &again, true)) => Err(format!(
-            "{} would be lost or altered. A renamed field or variant needs `#[serde(rename)]`",
+            "{} would be lost or altered. Keep its type, and its stored name with `#[serde(rename)]`",
             codec::subject(&path)
         )),
         Some(_) | None => Ok(()),
@@ -60,7 +79,10 @@ fn check_nothing_lost<V: Serialize + DeserializeOwned>(
 
 #[cold]
 fn undecodable(path: &str, error: &CodecError) -> String {
-    format!("{} cannot be decoded ({error}). A new field needs `#[serde(default)]`", codec::subject(path))
+    let subject = codec::subject(path);
+    format!(
+        "{subject} cannot be decoded ({error}). A field must keep its type, and a new one needs `#[serde(default)]`"
+    )
 }
 
 fn hash_with_key(key: &[u8], value_hash: u64) -> u64 {

@@ -8,7 +8,9 @@ use std::{
 use quorate_core::{PendingCheckpoint, StateError};
 
 use super::{
-    TableService, Tables, Tx, View, declared, export,
+    TableService, Tables, Tx, View,
+    declared::{self, Declared},
+    export,
     pace::Pace,
     recent::{self, Recent, Step},
     store::{Checkpoint, FILE, TableFile},
@@ -78,7 +80,7 @@ impl<S: TableService> Rows<S> {
     fn attach(&mut self, file: TableFile) {
         let mut view = View::on(file.latest());
         view.version = self.tx.version;
-        view.declared = Some(S::TABLES);
+        view.declared = Some(Declared { tables: S::TABLES, version: S::VERSION });
 
         self.tx = Tx::over(view, self.tx.rules);
         self.file = Some(Arc::new(file));

@@ -1,6 +1,6 @@
 //! [`Table`]: the definition of a table.
 
-use std::{fmt, marker::PhantomData, panic::RefUnwindSafe};
+use std::{fmt, marker::PhantomData, panic::RefUnwindSafe, ptr::fn_addr_eq};
 
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -27,7 +27,9 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
         let schema = Schema {
             name,
             describe: Types::of::<K, V>,
-            check_row: |key, row| row::read::<V>(key, row).map(drop),
+            is_own_key: key::is_of_type::<K>,
+            check_row: row::check::<V>,
+            weigh: row::weigh::<V>,
             indexes: [None; MAX_INDEXES],
         };
         Self { schema, read: row::read::<V>, key: PhantomData }
@@ -90,7 +92,9 @@ mod sealed {
 pub struct Schema {
     pub(super) name: &'static str,
     pub(super) describe: Describe,
+    pub(super) is_own_key: fn(&[u8]) -> bool,
     pub(super) check_row: row::Read<()>,
+    pub(super) weigh: row::Weigh,
     indexes: [Option<&'static dyn AnyIndex>; MAX_INDEXES],
 }
 
@@ -98,6 +102,16 @@ impl Schema {
     /// Returns what all its stored keys start with.
     pub(super) fn prefix(&self) -> Vec<u8> {
         key::encode(self.name, &())
+    }
+
+    /// Returns `true` only if both have the same types and the same indexes. Equal functions may have two addresses, so it
+    /// can return `false` for equal definitions.
+    pub(super) fn is_known_to_equal(&self, other: &Self) -> bool {
+        let index_names = |table: &Self| table.indexes().map(|index| index.definition().name);
+
+        fn_addr_eq(self.describe, other.describe)
+            && fn_addr_eq(self.check_row, other.check_row)
+            && index_names(self).eq(index_names(other))
     }
 
     pub(super) fn indexes(&self) -> impl Iterator<Item = &'static dyn AnyIndex> + use<> {

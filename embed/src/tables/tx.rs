@@ -14,10 +14,12 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{
     AsKey, Key, Prefix, Table, View,
     catalog::Describe,
+    declared,
+    growth::Growth,
     key,
     layer::{Added, Change, Layer, Raw},
     recent::Replaced,
-    row,
+    row::{self, Weigh},
     scan::RawScan,
     store::Stored,
     table::Schema,
@@ -48,8 +50,10 @@ pub struct Tx {
     undo: Vec<Undo>,
     /// The rows that it has replaced, wherever they were.
     pub(super) replaced: Replaced,
-    /// How many more rows it has written than removed.
-    growth: i64,
+    /// Their sizes, while growth is refused.
+    growth: Growth,
+    /// How many of its calls have begun to write and have not returned.
+    open_writes: usize,
 
     /// Reused for encoding values.
     buffer: Vec<u8>,
@@ -81,14 +85,13 @@ impl Tx {
     ) {
         let key = key::encode(table.schema.name, &key);
         let row = self.encode_row(&table.schema, &key, value.borrow());
-        let inserted = row.and_then(|row| self.change(&table.schema, &key, Some(row)));
-        self.check(inserted);
+        self.write_whole(|tx| tx.change(&table.schema, &key, Some(row?)));
     }
 
     /// Removes `key`, and returns whether the table had it.
     pub fn remove<K, V>(&mut self, table: Table<K, V>, key: impl AsKey<K>) -> bool {
-        let removed = self.change(&table.schema, &key::encode(table.schema.name, &key), None);
-        self.check(removed).unwrap_or(false)
+        let key = key::encode(table.schema.name, &key);
+        self.write_whole(|tx| tx.change(&table.schema, &key, None)).unwrap_or(false)
     }
 
     /// Removes the row with the lowest key, and returns it.
@@ -106,29 +109,38 @@ impl Tx {
     /// Removes the rows whose keys are in `range`, and returns their number. It reads each row, but needs memory only for
     /// their entries in indexes.
     pub fn remove_range<K, V, Q: AsKey<K>>(&mut self, table: Table<K, V>, range: impl RangeBounds<Q>) -> u64 {
-        let removed = self.remove_between(&table.schema, view::bounds(&table.schema.prefix(), &range));
-        self.check(removed).unwrap_or(0)
+        let bounds = view::bounds(&table.schema.prefix(), &range);
+        self.write_whole(|tx| tx.remove_between(&table.schema, bounds)).unwrap_or(0)
     }
 
     /// Like [`Tx::remove_range`], for the keys that start with `prefix`.
     pub fn remove_prefix<K, V, P: Prefix<K>>(&mut self, table: Table<K, V>, prefix: P) -> u64 {
-        let start = view::start_of(table.schema.prefix(), &prefix);
-        let removed = self.remove_between(&table.schema, view::starting_with(start));
-        self.check(removed).unwrap_or(0)
+        let bounds = view::starting_with(view::start_of(table.schema.prefix(), &prefix));
+        self.write_whole(|tx| tx.remove_between(&table.schema, bounds)).unwrap_or(0)
     }
 
     /// Removes all rows of a table, whatever their types, and returns their number. It reads each row, but needs no memory
     /// for them. The table can then get other types.
     pub fn clear<K, V>(&mut self, table: Table<K, V>) -> u64 {
         let name = table.schema.prefix();
-        let end = key::successor(&name);
-        let removed = self.drop_indexes(&name, &[]).and_then(|()| self.remove_rows(name, end));
-        self.check(removed).unwrap_or(0)
+        let removed = self.write_whole(|tx| {
+            tx.drop_indexes(&name, &[])?;
+            tx.remove_rows(view::starting_with(name), table.schema.weigh)
+        });
+        removed.unwrap_or(0)
     }
 
     fn pop<K: Key, V>(&mut self, table: &Schema, row: Option<(K, V)>) -> Option<(K, V)> {
-        let removed = self.change(table, &key::encode(table.name, &row.as_ref()?.0), None);
-        self.check(removed).and(row)
+        let key = key::encode(table.name, &row.as_ref()?.0);
+        self.write_whole(|tx| tx.change(table, &key, None)).and(row)
+    }
+
+    /// Runs a write that may change several rows. The user's code in it may panic, and the command may catch that.
+    fn write_whole<T>(&mut self, write: impl FnOnce(&mut Self) -> Result<T, StateError>) -> Option<T> {
+        self.open_writes += 1;
+        let result = write(self);
+        self.open_writes -= 1;
+        self.check(result)
     }
 
     fn encode_row<V: Serialize + DeserializeOwned>(
@@ -160,13 +172,12 @@ impl Tx {
 
         self.update_indexes(table, key, old.as_deref(), new.as_deref())?;
         let existed = old.is_some();
-        let is_written = new.is_some();
-        self.put(key.into(), old, new);
+        self.change_row(key.into(), old, new.clone(), table.weigh);
 
-        if is_written {
+        if let Some(new) = new {
             self.note_types(name, table.describe);
+            declared::check_written(self, table, key, &new)?;
         }
-        self.growth += if is_written { 1 } else { -i64::from(existed) };
         Ok(existed)
     }
 
@@ -183,7 +194,7 @@ impl Tx {
                 from = [&key[..], &[0]].concat();
             }
         }
-        self.remove_rows(start, end)
+        self.remove_rows((start, end), table.weigh)
     }
 
     fn first_row(&self, start: Vec<u8>, end: Vec<u8>) -> Result<Option<(Raw, Raw)>, StateError> {
@@ -192,19 +203,22 @@ impl Tx {
 
     // ---- rows without types ----
 
-    /// Sets or removes a row, and returns whether the key had one.
-    pub(super) fn write(&mut self, key: Raw, new: Option<Raw>) -> Result<bool, StateError> {
+    /// Sets or removes a row.
+    pub(super) fn write(&mut self, key: Raw, new: Option<Raw>) -> Result<(), StateError> {
         let old = self.row(&key)?;
-        let existed = old.is_some();
-        self.put(key, old, new);
-        Ok(existed)
+        self.change_row(key, old, new, row::encoded_len);
+        Ok(())
     }
 
     /// Replaces the row `old`.
-    pub(super) fn put(&mut self, key: Raw, old: Option<Raw>, new: Option<Raw>) {
+    pub(super) fn change_row(&mut self, key: Raw, old: Option<Raw>, new: Option<Raw>, weigh: Weigh) {
         if old.is_none() && new.is_none() {
             return;
         }
+        if self.rules.refuses_growth {
+            self.growth.count(&key, old.as_deref(), new.as_deref(), weigh);
+        }
+
         self.close_gap();
         self.view.summary.replace(&key, old.as_deref(), new.as_deref());
         self.replaced.push(|| (key.clone(), old));
@@ -224,8 +238,8 @@ impl Tx {
         self.view.summary.note_types(name, describe);
     }
 
-    /// Removes the rows from `start` to just before `end`, and returns their number.
-    pub(super) fn remove_rows(&mut self, start: Vec<u8>, end: Vec<u8>) -> Result<u64, StateError> {
+    /// Removes the rows in a range, and returns their number.
+    pub(super) fn remove_rows(&mut self, (start, end): Bounds, weigh: Weigh) -> Result<u64, StateError> {
         let mut summary = self.view.summary.clone();
         let mut count = 0;
 
@@ -233,6 +247,9 @@ impl Tx {
         while let Some((key, row)) = rows.next()? {
             summary.replace(key, Some(row), None);
             self.replaced.push(|| (key.into(), Some(row.into())));
+            if self.rules.refuses_growth {
+                self.growth.count(key, Some(row), None, weigh);
+            }
             count += 1;
         }
 
@@ -240,7 +257,6 @@ impl Tx {
             self.close_gap();
             self.cover((start, end));
             self.view.summary = summary;
-            self.growth = self.growth.saturating_sub_unsigned(count);
         }
         Ok(count)
     }
@@ -302,15 +318,17 @@ impl Tx {
         let unsealed_bytes = self.unsealed_bytes;
         self.undo.clear();
         self.replaced = Replaced::default();
-        self.growth = 0;
+        self.growth = Growth::default();
+        self.open_writes = 0;
 
         let caught = catch_unwind(AssertUnwindSafe(|| command(self)));
         // A storage error unwinds too. This lets only the command's own panic through.
         let mut result = catch_unwind(AssertUnwindSafe(|| self.outcome(caught)));
 
-        // Rows are counted and not bytes, which differ between releases.
-        if self.rules.refuses_growth && self.growth > 0 && matches!(result, Ok(Ok(Ok(_)))) {
-            result = Ok(Err(Rejected::Declined(Declined::NoSpace).into()));
+        if matches!(result, Ok(Ok(Ok(_))))
+            && let Err(error) = self.check_changes()
+        {
+            result = Ok(Err(error));
         }
 
         if matches!(result, Ok(Ok(Ok(_)))) {
@@ -325,6 +343,19 @@ impl Tx {
         self.undo.clear();
         self.undo.shrink_to(1024);
         result.unwrap_or_else(|panic| resume_unwind(panic))
+    }
+
+    /// Checks that a command which has succeeded may keep its changes.
+    fn check_changes(&self) -> Result<(), StateError> {
+        if self.open_writes > 0 {
+            return Err(view::misfit(format_args!(
+                "it has caught a panic in the middle of a write to a table"
+            )));
+        }
+        if self.rules.refuses_growth && !self.growth.is_allowed() {
+            return Err(Rejected::Declined(Declined::NoSpace).into());
+        }
+        Ok(())
     }
 
     fn roll_back(&mut self) {

@@ -11,8 +11,9 @@ use quorate_core::StateError;
 use serde::de::DeserializeOwned;
 
 use super::{
-    AnyTable, AsKey, Index, Key, Prefix, Scan, Table,
+    AsKey, Index, Key, Prefix, Scan, Table,
     catalog::Summary,
+    declared::Declared,
     index::readable_name,
     key::{self, encoding::Encode},
     layer::{Layer, Raw},
@@ -38,9 +39,9 @@ pub struct View {
     /// Oldest first.
     pub(super) layers: Vec<Arc<Layer>>,
     pub(super) summary: Summary,
-    /// The version of the state, and the tables that the release declares. `None` in a unit test.
+    /// The version of the state, and what the release declares. `None` in a unit test.
     pub(super) version: Option<u32>,
-    pub(super) declared: Option<&'static [&'static dyn AnyTable]>,
+    pub(super) declared: Option<Declared>,
     /// A migration may give rows another type, so a table may hold both meanwhile.
     pub(super) is_migrating: bool,
     /// Set once nobody waits for the read that uses this view.

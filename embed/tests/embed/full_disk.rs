@@ -48,6 +48,8 @@ enum Command {
     AddLater(u64),
     /// Adds 2 MiB to the tables.
     Fill,
+    /// Sets the length of a text, and removes a number, if any.
+    Store(usize, Option<u64>),
     /// Removes these, and counts the calls.
     Remove(Vec<u64>),
 }
@@ -62,7 +64,7 @@ impl App for InMemory {
     fn apply(&mut self, command: Command) {
         match command {
             Command::Add(number) | Command::AddLater(number) => self.0.push(number),
-            Command::Fill => {}
+            Command::Fill | Command::Store(..) => {}
             Command::Remove(numbers) => self.0.retain(|number| !numbers.contains(number)),
         }
     }
@@ -88,6 +90,10 @@ impl TableService for InTables {
             Command::Add(number) => tx.insert(NUMBERS, number, ()),
             Command::AddLater(number) => _ = cx.schedule(Duration::from_secs(20), Command::Add(number)),
             Command::Fill => tx.insert(Table::<(), String>::new("filler"), (), "x".repeat(2 << 20)),
+            Command::Store(len, number) => {
+                number.inspect(|number| _ = tx.remove(NUMBERS, number));
+                tx.insert(Table::<(), String>::new("text"), (), "x".repeat(len));
+            }
             Command::Remove(numbers) => {
                 numbers.into_iter().for_each(|number| _ = tx.remove(NUMBERS, number));
                 tx.insert(REMOVALS, (), tx.get(REMOVALS, ()).unwrap_or(0) + 1);
@@ -165,6 +171,31 @@ async fn tables_refuse_growth_and_take_removals() {
         let numbers = cluster.node(position).read(|view| view.iter(NUMBERS).keys().collect::<Vec<_>>());
         assert_eq!(numbers.await.unwrap(), [2, 5]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_disk_counts_the_bytes_of_a_command() {
+    let disks = Disks::new();
+    let cluster = tables(&disks).await;
+    let node = cluster.node((cluster.leader().await + 1) % 3);
+    for command in [Command::Add(1), Command::Add(2), Command::Store(1000, None)] {
+        node.propose(command).await.unwrap().unwrap();
+    }
+
+    disks.set(0, 100);
+    until(async || is_refusing(node).await).await;
+    for (len, removed, is_refused) in [
+        (2000, Some(1), true),
+        (1000, None, true),
+        (1010, Some(1), false),
+        (900, None, true),
+        (400, None, false),
+    ] {
+        let result = node.propose(Command::Store(len, removed)).await;
+        assert!(matches!(result, Ok(Ok(())) | Err(Error::NoSpace)), "{result:?}");
+        assert_eq!(result.is_err(), is_refused, "{len} bytes, removing {removed:?}");
+    }
+    assert_eq!(node.read(|view| view.iter(NUMBERS).keys().collect::<Vec<_>>()).await.unwrap(), [2]);
 }
 
 #[tokio::test(start_paused = true)]

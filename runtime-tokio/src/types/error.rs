@@ -37,7 +37,7 @@ pub enum StartError {
         at: LogId,
     },
     /// The state machine can't be restored from the snapshot.
-    #[error("the state machine can't be restored from the snapshot at {at}: {source}. {WRONG_VERSION}")]
+    #[error("the state machine can't be restored from the snapshot at {at}: {source}. {RESTORE_ADVICE}")]
     Restore {
         /// The snapshot's last entry.
         at: LogId,
@@ -319,9 +319,9 @@ impl From<Rejected> for ControlError {
 pub(crate) const STORE_BUG: &str =
     "Keep the data, report this as a bug in the store, and start the node again";
 
-/// The next step after a state machine rejected an intact snapshot.
-pub(crate) const WRONG_VERSION: &str =
-    "Keep the data, and start the node with a version of the application that can read this snapshot";
+/// The next step after a state machine could not restore an intact snapshot.
+pub(crate) const RESTORE_ADVICE: &str = "Keep the data. If the disk is full or has failed, correct that. Otherwise, start \
+    the node with a version of the application that can read this snapshot";
 
 /// The node has stopped permanently. To continue, start a new node from its store.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -349,7 +349,7 @@ pub enum StopReason {
     Storage(Arc<str>),
     /// Its state machine could not be restored from a snapshot sent by the leader. Either the snapshot is
     /// missing from the store, or the state machine rejected it.
-    #[error("its state machine could not be restored from the snapshot at {at}: {message}. {WRONG_VERSION}")]
+    #[error("its state machine could not be restored from the snapshot at {at}: {message}. {RESTORE_ADVICE}")]
     Restore {
         /// The snapshot's last entry.
         at: LogId,

@@ -174,7 +174,8 @@ impl EngineDir {
                 let dir = self.files.path().display();
                 let kept = self.files.kept_path();
                 warn!(
-                    "{dir} is damaged: {error}. It was moved to {}; delete that once the node runs again",
+                    "{dir} is damaged: {error}. It was moved to {}; delete that once the node runs again, or if \
+                     the disk has no room for a peer's state",
                     kept.display()
                 );
             }

@@ -116,6 +116,11 @@ macro_rules! __tables_key {
             fn encode(&self, out: &mut ::std::vec::Vec<u8>) {
                 $(<$type as $crate::tables::__private::Encode>::encode(&self.$field, out);)+
             }
+
+            fn is_absent_key(&self) -> bool {
+                // Only a newtype stands for the key in it.
+                $($label.is_empty() && <$type as $crate::tables::__private::Encode>::is_absent_key(&self.$field))&&+
+            }
         }
 
         impl $crate::tables::__private::Decode for $name {

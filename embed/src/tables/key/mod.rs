@@ -80,6 +80,11 @@ pub(super) fn decode<K: Decode>(mut bytes: &[u8]) -> Option<K> {
     K::decode(&mut bytes).filter(|_| bytes.is_empty())
 }
 
+/// Returns whether the stored `key` is a table's name and a `K`.
+pub(super) fn is_of_type<K: Decode>(key: &[u8]) -> bool {
+    decode::<K>(split(key).1).is_some()
+}
+
 /// Returns the first key after all those that start with `prefix`, which includes a table's name.
 pub(super) fn successor(prefix: &[u8]) -> Vec<u8> {
     let last = prefix.iter().rposition(|byte| *byte < 0xff).unwrap_or_default();

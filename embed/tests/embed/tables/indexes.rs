@@ -57,6 +57,19 @@ fn every_write_maintains_the_indexes() {
 }
 
 #[test]
+fn a_unique_index_allows_none_in_a_newtype_many_times() {
+    quorate::tables::key! { struct Email(Option<String>); }
+    const BY_NEWTYPE: Index<Email, User> = Index::unique("email", |user| Email(user.email.clone()));
+    const USERS: Table<u64, User> = PLAIN.indexed_by(&BY_NEWTYPE);
+
+    let mut tx = Tx::default();
+    for (id, email) in [(1, ""), (2, ""), (3, "ada")] {
+        tx.insert(USERS, id, user(email, 1));
+    }
+    assert!(failure(&mut tx, |tx| tx.insert(USERS, 4, user("ada", 1))).contains("already has a row"));
+}
+
+#[test]
 fn a_definition_that_would_leave_an_index_wrong_is_refused() {
     const CHANGED: Index<u8, User> = Index::new("age", |user| user.age / 10);
     const UNIQUE: Index<u8, User> = Index::unique("age", |user| user.age);

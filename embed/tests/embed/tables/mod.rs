@@ -1,5 +1,6 @@
 //! Tables: commands, reads and upgrades here, and further subjects in the modules.
 
+mod declared;
 mod example;
 mod files;
 mod indexes;

@@ -65,6 +65,8 @@ enum Command {
     Overwrite(u16),
 }
 
+const FILLER: Table<u8, String> = Table::new("filler");
+
 struct Shop<K, V, const VERSION: u32 = 1, const DECLARES: bool = false>(PhantomData<(K, V)>);
 
 trait Id: Key + AsKey<Self> + From<u16> + 'static {}
@@ -82,13 +84,12 @@ impl<K: Id, V: Order, const VERSION: u32, const DECLARES: bool> TableApp for Sho
     type Reply = ();
     type Error = ();
     const VERSION: u32 = VERSION;
-    const TABLES: &'static [&'static dyn AnyTable] = if DECLARES { &[&Self::ORDERS] } else { &[] };
+    const TABLES: &'static [&'static dyn AnyTable] = if DECLARES { &[&Self::ORDERS, &FILLER] } else { &[] };
 
     fn apply(tx: &mut Tx, command: Command) -> Result<(), ()> {
         match command {
             Command::Fill => {
-                let filler = Table::<u8, String>::new("filler");
-                (0..2).for_each(|_| tx.insert(filler, 0, "x".repeat(300 << 10)));
+                (0..2).for_each(|_| tx.insert(FILLER, 0, "x".repeat(300 << 10)));
                 for id in 0..2000 {
                     tx.insert(
                         Table::<u32, First>::new("orders"),
@@ -255,7 +256,7 @@ async fn a_migration_can_rewrite_the_values_in_place() {
         type Reply = ();
         type Error = ();
         const VERSION: u32 = 2;
-        const TABLES: &'static [&'static dyn AnyTable] = &[&NOTES];
+        const TABLES: &'static [&'static dyn AnyTable] = &[&NOTES, &FILLER];
 
         fn apply(tx: &mut Tx, command: Command) -> Result<(), ()> {
             Shop::<u32, First>::apply(tx, command)
