@@ -34,7 +34,8 @@ const SILENCE_TICKS: u32 = 10;
 pub(super) const NEEDS_NEW_RELEASE: &str = "every member must have started with quorate 0.1.3 or later";
 
 /// What to do about a failed rehearsal.
-const CORRECT_IT: &str = "Correct the release, or roll it back";
+const CORRECT_IT: &str = "Correct the release, or roll it back. If the data is the cause, correct that, and then restart \
+    this node or call its `switch_version`";
 
 /// What this node has found out about the switch to its release's version.
 #[derive(Clone, Default, Debug)]
