@@ -368,14 +368,27 @@ async fn a_copy_that_mixes_commits_is_damaged() {
     let early = ["a", "b", "c"].map(&mut rewrite)[2].clone();
     let late = ["d", "e", "f", "g"].map(&mut rewrite)[3].clone();
 
-    // The header, and all pages with their checksums.
-    let mut mixed = late;
-    mixed[4096..8192].copy_from_slice(&early[4096..8192]);
+    let mut with_old_header = late.clone();
+    with_old_header[4096..8192].copy_from_slice(&early[4096..8192]);
 
-    let copy = tempfile::tempdir().unwrap();
-    fs::create_dir(copy.path().join("state")).unwrap();
-    fs::write(copy.path().join("state/tables"), mixed).unwrap();
-    assert!(try_open(&copy).unwrap_err().is::<Damaged>());
+    // Only rows have changed, each page with its checksum, so nothing but the stamps reveals this copy.
+    let mut with_new_rows = early.clone();
+    let has_rows = |page: &[u8]| page.chunks(100).any(|text| text.iter().all(u8::is_ascii_lowercase));
+    for (page, (old, new)) in early.chunks_exact(4096).zip(late.chunks_exact(4096)).skip(1).enumerate() {
+        if has_rows(old) && has_rows(new) {
+            with_new_rows[(page + 1) * 4096..][..4096].copy_from_slice(new);
+            with_new_rows[page * 4..][..4].copy_from_slice(&late[page * 4..][..4]);
+        }
+    }
+    with_new_rows.truncate(early.len() / 4096 * 4096);
+    with_new_rows.extend(late.chunks_exact(4096).remainder());
+
+    for mixed in [with_old_header, with_new_rows] {
+        let copy = tempfile::tempdir().unwrap();
+        fs::create_dir(copy.path().join("state")).unwrap();
+        fs::write(copy.path().join("state/tables"), mixed).unwrap();
+        assert!(try_open(&copy).unwrap_err().is::<Damaged>());
+    }
 }
 
 #[tokio::test]

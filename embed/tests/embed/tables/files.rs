@@ -103,6 +103,25 @@ async fn damage_that_nothing_reads_is_repaired_before_the_next_node_has_some() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn two_nodes_that_cannot_apply_a_command_recover_from_the_third() {
+    let cluster = cluster(3).await;
+    append(cluster.node(0), 50).await;
+    for position in 0..3 {
+        until_compacted(cluster.node(position)).await;
+        cluster.node(position).read(|_| ()).await.unwrap();
+    }
+
+    // No majority can confirm the state after this command, unless the damaged nodes stand aside.
+    (0..2).for_each(|position| damage_rows(&cluster.dir(position)));
+    assert_eq!(append(cluster.node(2), 1).await, 51);
+
+    for node in (0..2).map(|position| cluster.node(position)) {
+        until(async || node.raft().snapshot_counts().received > 0 && node.is_ready().await).await;
+        assert_eq!(node.read(count).await.unwrap(), 51);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_damaged_node_and_one_without_a_state_both_recover_from_the_third() {
     let mut cluster = cluster(3).await;
     append(cluster.node(0), 50).await;
