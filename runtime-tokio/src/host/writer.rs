@@ -37,6 +37,8 @@ pub(crate) enum Job {
     Hint(GroupId, Index),
     /// Update the store's metadata.
     Metadata(Update, Urgency),
+    /// Sync, and so find out whether the store has failed in a call from another thread.
+    Settle,
     /// Open a group with a new incarnation.
     Open(Opening),
     /// Close a group, if it was opened. No job of this incarnation follows, and the next one opens after
@@ -151,6 +153,7 @@ impl<St: Store> Writer<St> {
         self.flush()?;
         match job {
             Job::Write(..) | Job::Hint(..) | Job::Open(_) | Job::Metadata(..) => {}
+            Job::Settle => self.settle()?,
             Job::Close { group } => {
                 // The host may end before the store is idle, which would lose the last commit hints.
                 if self.handles.remove(&group).is_some() && self.handles.is_empty() {

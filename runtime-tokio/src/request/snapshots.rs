@@ -11,6 +11,7 @@ use tracing::warn;
 
 use super::Shared;
 use crate::{
+    host::Job,
     snapshot::{AnySnapshots, Connector, FrozenAt, Recipient, SnapshotEvent, monitor},
     telemetry::metrics::RepairSource,
     transport::{BoxFuture, BoxStream, ForwardError, Transport},
@@ -132,6 +133,12 @@ impl Recipient for Shared {
 
     fn prioritizes_recovery(&self) -> bool {
         self.guard.get().is_some_and(|guard| guard.prioritizes_recovery())
+    }
+
+    fn check_store(&self) {
+        if let Some(queues) = self.host.queues() {
+            let _has_failed = queues.writes.send(Job::Settle);
+        }
     }
 
     fn prepare(self: Arc<Self>, peer: NodeId, term: Term, base: LogId) -> BoxFuture<Result<(), String>> {

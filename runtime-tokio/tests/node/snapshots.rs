@@ -357,6 +357,22 @@ async fn leader_keeps_the_log_after_a_relayed_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_fails_while_it_receives_a_snapshot_stops_the_node() {
+    let mut cluster = cluster(&small_chunks()).await;
+    let follower = cluster.others(cluster.leader().await)[0];
+    leave_behind(&cluster, follower, 0..300).await;
+
+    // After its idle sync, only the snapshot touches the store.
+    let store = &cluster.stores[&follower];
+    until(|| (store.settled() > 0).then_some(())).await;
+    store.fail("I/O error");
+    cluster.network.heal();
+
+    assert_eq!(within(cluster.node(follower).stopped()).await, crate::failure::storage("I/O error"));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_restore_of_a_received_snapshot_stops_the_node() {
     let mut cluster = Cluster::of(3);
     for id in [NodeId(1), NodeId(2)] {

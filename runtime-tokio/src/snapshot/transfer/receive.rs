@@ -52,6 +52,10 @@ pub(crate) trait Recipient: Send + Sync + 'static {
     /// Passes a message from `from` to the core. Its snapshot must be durably staged or already applied.
     fn deliver(&self, from: NodeId, message: Message);
 
+    /// Stops the node if the store is no longer usable. A node that waits for a snapshot writes nothing else, so it would
+    /// never find out.
+    fn check_store(&self) {}
+
     /// Takes a snapshot that includes `base`, which `peer` in `term` knows to be committed.
     fn prepare(self: Arc<Self>, _peer: NodeId, _term: Term, _base: LogId) -> BoxFuture<Result<(), String>> {
         Box::pin(async { Err("the node has no state to take a snapshot of".to_owned()) })

@@ -81,6 +81,7 @@ pub(crate) async fn serve(context: &ServeContext, from: NodeId, stream: BoxStrea
             TransferError::Frame(_) => warn!(%node, %group, %from, %error, "unreadable snapshot stream"),
             TransferError::Store(_) => {
                 warn!(%node, %group, %from, %error, "received snapshot could not be stored");
+                context.recipient.check_store();
             }
             _ => debug!(%node, %group, %from, %error, "snapshot transfer ended early"),
         }
