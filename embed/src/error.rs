@@ -74,6 +74,9 @@ pub enum Error {
          commands that delete data and have at most 64 KiB"
     )]
     NoSpace,
+    /// The command had no effect, because its [idempotency key](crate::Node::propose_once) belongs to another command.
+    #[error("the command was not applied, because its idempotency key was used with another command")]
+    KeyReused,
     /// A [backup](crate::backup) could not be written or restored, or a recovery was refused.
     #[error("{0}")]
     Backup(String),
@@ -83,6 +86,33 @@ pub enum Error {
     /// The node has stopped, and the request had no effect.
     #[error(transparent)]
     Stopped(#[from] Stopped),
+}
+
+impl Error {
+    /// Returns whether the same request may succeed later, or on another node. An HTTP service would answer with 503.
+    ///
+    /// This includes [`Error::Unknown`], so repeat a command only if it has a [key](crate::Node::propose_once).
+    #[must_use]
+    pub const fn is_transient(&self) -> bool {
+        match self {
+            Self::Unavailable(_)
+            | Self::Unknown(_)
+            | Self::NeedsVersion { .. }
+            | Self::Deposed
+            | Self::NoSpace
+            | Self::Stopped(_) => true,
+            Self::Config(_)
+            | Self::Start(_)
+            | Self::Refused(_)
+            | Self::Encode(_)
+            | Self::Reply(_)
+            | Self::Panicked { .. }
+            | Self::Conflict(_)
+            | Self::KeyReused
+            | Self::Backup(_)
+            | Self::Membership(_) => false,
+        }
+    }
 }
 
 const JOIN_OTHER: &str = "It has accepted no write. Start it again, and it joins that cluster";

@@ -40,8 +40,13 @@
 //! | Do without those, and learn the rules for every state | [`App`] |
 //! | Keep a state that is larger than memory on disk | [`tables`], or [`engine`] for your own database |
 //! | Follow the events, from a consistent read | [`Node::subscribe_from`] |
+//! | Let clients retry a request safely | [`Node::propose_once`] |
+//! | Call a webhook or send mail, at least once | [`outbox`] |
+//! | Wait for a condition of the state | [`Node::wait_for`] |
 //! | Run a task on the leader alone | [`Node::while_leader`] |
+//! | Read the settings from the environment, and stop on a signal | [`Builder::from_env`], [`Node::run_until_signal`] |
 //! | Answer health checks | [`Builder::health`] |
+//! | Inspect and repair a running cluster | `quorate cluster`, or the module `admin` (feature `clap`) in your own program |
 //! | Back up, restore, or recover from a lost quorum | [`backup`] |
 //! | Test on three nodes, without ports | [`testing`] |
 //!
@@ -104,10 +109,14 @@
 #![cfg_attr(not(feature = "testing"), allow(rustdoc::broken_intra_doc_links))]
 
 // Layers, from the top. A module imports only from modules in later groups; `.ci/layers` checks this.
+#[cfg(feature = "clap")]
+pub mod admin;
 #[cfg(feature = "node")]
 pub mod backup;
 #[cfg(feature = "node")]
 pub mod engine;
+#[cfg(feature = "node")]
+pub mod outbox;
 // `Service` is not exported at the root: after `use quorate::*`, its methods would be ambiguous with those of `App`.
 #[cfg(feature = "node")]
 pub mod service;
@@ -146,6 +155,9 @@ pub mod members;
 
 #[cfg(feature = "node")]
 mod problem;
+#[cfg(feature = "node")]
+#[doc(hidden)]
+pub mod settings;
 
 #[cfg(feature = "node")]
 mod format;

@@ -4,11 +4,9 @@ mod admin;
 mod bench;
 mod client;
 mod dev;
-mod escape;
 mod etcd;
 mod failure;
 mod help;
-mod redact;
 mod secret;
 mod serve;
 mod usage;
@@ -18,6 +16,7 @@ mod variables;
 use std::{io, pin::Pin, process::ExitCode};
 
 use clap::{Parser, Subcommand};
+use quorate::settings::{escape, redact};
 use tokio::runtime::{Builder, Runtime};
 
 #[cfg(feature = "fuzz")]
@@ -42,6 +41,7 @@ Examples:
   quorate queue work jobs -- ./job     run a job for each message of a queue
   quorate doctor                       check the cluster's health
   quorate backup coord.backup          save a backup to a file
+  quorate cluster status               check an application that embeds quorate
 
 Exit codes:
   0  success (a missing key is an empty result, not a failure)
@@ -118,6 +118,8 @@ enum Command {
     Role(client::RoleCommand),
     /// Manage the access keys of SQS clients
     AccessKey(client::AccessKeyCommand),
+    /// Administer an application that embeds the quorate library
+    Cluster(quorate::admin::Command),
     /// Save the state of a running cluster to a file
     #[command(visible_alias = "snapshot")]
     Backup(backup::Args),
@@ -155,6 +157,10 @@ pub fn main() -> ExitCode {
         Command::Etcd(args) => {
             args.settings().and_then(|plan| plan.map_or(Ok(()), run_node)).map_err(Failure::redacted)
         }
+        Command::Cluster(command) => match runtime(Some(1)).context("can't start the runtime") {
+            Ok(runtime) => return runtime.block_on(command.run()),
+            Err(failure) => Err(failure),
+        },
         command => run_on(None, Box::pin(command.run())),
     };
     match result {
@@ -195,7 +201,7 @@ impl Command {
     async fn run(self) -> Result {
         match self {
             Self::Dev(args) => dev::run(args).await,
-            Self::Serve(_) | Self::Etcd(_) => unreachable!("`main` runs nodes"),
+            Self::Serve(_) | Self::Etcd(_) | Self::Cluster(_) => unreachable!("`main` runs these"),
             Self::Secret(_) => secret::run(),
             Self::Put(command) => command.run().await,
             Self::Get(command) => command.run().await,

@@ -3,6 +3,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod application;
 mod backup;
 mod certificates;
 mod cli;

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `start` | One call for each kind of state. Only this module knows the application's types |
 //! | `plan` | Checks the settings, derives those of the layers below, and opens the port and the directory |
+//! | `variables` | Reads the settings from the environment |
 //! | `skips` | Reads the steps that the operator skips |
 //! | `hooks` | What the simulator and a test cluster replace |
 
@@ -11,6 +12,7 @@ mod hooks;
 mod plan;
 mod skips;
 mod start;
+mod variables;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -18,9 +20,9 @@ use quorate_runtime_tokio::NodeConfig;
 use quorate_transport_quic::Credentials;
 
 use crate::{
-    cluster::system,
     env::{Health, state_dir::Contents},
-    node::backup::Schedule,
+    node::{KeyLimits, backup::Schedule},
+    settings::{Trust, from_secrets},
 };
 #[cfg(doc)]
 use crate::{error::Error, node::Node, state::Service};
@@ -43,6 +45,7 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
         listen: None,
         peers: Vec::new(),
         credentials: None,
+        trust: None,
         name: None,
         client_urls: Vec::new(),
         join_only: false,
@@ -52,6 +55,7 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
         priority: 0,
         propose_timeout: Duration::from_secs(30),
         max_command_bytes: None,
+        keys: KeyLimits::DEFAULT,
         stop_on_divergence: true,
         adopt_confirmed_state: false,
         switch_manually: false,
@@ -78,6 +82,8 @@ pub struct Builder {
     listen: Option<SocketAddr>,
     peers: Vec<String>,
     credentials: Option<Result<Credentials, String>>,
+    /// The files that the credentials come from, if any.
+    trust: Option<Trust>,
     name: Option<String>,
     client_urls: Vec<String>,
     join_only: bool,
@@ -87,6 +93,7 @@ pub struct Builder {
     priority: u8,
     propose_timeout: Duration,
     max_command_bytes: Option<usize>,
+    keys: KeyLimits,
     stop_on_divergence: bool,
     adopt_confirmed_state: bool,
     switch_manually: bool,
@@ -135,13 +142,15 @@ impl Builder {
     /// With several comma-separated secrets, the node uses the first and trusts all. To rotate without downtime,
     /// give every node `old,new`, then `new,old`, then `new`, by restarts or with [`Node::set_secret`].
     pub fn secret(mut self, secrets: impl AsRef<str>) -> Self {
-        self.credentials = Some(system::credentials(secrets.as_ref()));
+        self.credentials = Some(from_secrets(secrets.as_ref()));
+        self.trust = None;
         self
     }
 
     /// Uses certificates from your own authority instead of a secret.
     pub fn credentials(mut self, credentials: Credentials) -> Self {
         self.credentials = Some(Ok(credentials));
+        self.trust = None;
         self
     }
 
@@ -212,6 +221,18 @@ impl Builder {
     /// nodes. It can be up to 31 MiB. The default is what the log takes, a few bytes less than 16 MiB.
     pub const fn max_command_bytes(mut self, bytes: usize) -> Self {
         self.max_command_bytes = Some(bytes);
+        self
+    }
+
+    /// Sets for how long the cluster remembers the keys of this node's [`propose_once`](Node::propose_once), from 1 s to
+    /// 366 days, and at how many keys it refuses new ones. The defaults of one hour and 1,000,000 allow 277 new keys a
+    /// second. The [status](crate::ProblemKind::Keys) warns before they run out.
+    ///
+    /// Time in which the whole cluster is down does not count. A key takes about 170 bytes of memory, and its reply if
+    /// that has more than 16 bytes. [Tables](crate::tables) keep the keys on disk instead, and an
+    /// [`Engine`](crate::engine::Engine) writes them all with each checkpoint.
+    pub const fn remember_keys(mut self, lifetime: Duration, count: u32) -> Self {
+        self.keys = KeyLimits { lifetime, count };
         self
     }
 

@@ -1,7 +1,7 @@
 //! The part of a start that is the same for every state: checks a builder's settings, derives those of the layers
 //! below, and opens the port and the directory.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_runtime_tokio::{Resend, SnapshotLimits};
 
@@ -107,6 +107,7 @@ impl Plan {
                 initial_hash,
                 backups,
                 meter: builder.hooks.meter.clone().unwrap_or(meter),
+                trust: builder.trust.clone(),
                 health: builder.health(),
             };
             let version = Release { protocol: PROTOCOL, app }.pack();
@@ -131,11 +132,18 @@ impl Plan {
     }
 
     /// Prepares a new replica's monitor for steps that fail. `dir` is the node's directory, if it has a real one.
-    pub(super) fn watch_steps(&self, monitor: &Monitor, dir: Option<&Path>) {
-        monitor.failures.set_build(self.options.policy.build);
-        if let Some(dir) = dir.filter(|_| self.options.kind.is_typed()) {
-            self.skips.install(monitor, dir);
-        }
+    pub(super) fn watch_steps<'a>(
+        &'a self,
+        monitor: &'a Monitor,
+        dir: Option<PathBuf>,
+    ) -> BoxedFuture<'a, ()> {
+        Box::pin(async move {
+            let Options { policy, kind, health, .. } = &self.options;
+            monitor.failures.set_build(policy.build);
+            if let Some(dir) = dir.filter(|_| kind.is_typed()) {
+                self.skips.install(monitor, &dir, health, policy.tick).await;
+            }
+        })
     }
 
     pub(super) fn begin(&self, registry: RegistryType) -> BoxedFuture<'static, Result<Start>> {
@@ -190,6 +198,8 @@ impl Builder {
         if self.propose_timeout.is_zero() {
             return Err("propose_timeout must not be zero".into());
         }
+        self.keys.validate()?;
+
         let log_bytes = &mut self.config.limits.max_uncommitted_bytes;
         if let Some(bytes) = self.max_command_bytes {
             if !(1..=MAX_COMMAND_BYTES).contains(&bytes) {
@@ -201,7 +211,7 @@ impl Builder {
         let entry_bytes =
             log_bytes.saturating_sub(entry_overhead() + if has_envelope { envelope::BYTES } else { 0 });
         let command_bytes = self.max_command_bytes.unwrap_or(entry_bytes);
-        Ok(Limits { timeout: self.propose_timeout.min(YEAR), command_bytes, entry_bytes })
+        Ok(Limits { timeout: self.propose_timeout.min(YEAR), command_bytes, entry_bytes, keys: self.keys })
     }
 
     pub(super) fn settings(&self, version: u32) -> Result<Settings, String> {

@@ -1,11 +1,16 @@
 //! The steps that an operator skips, because they end the process or hang (decision 53).
 
-use std::{collections::BTreeSet, env, path::Path};
+use std::{collections::BTreeSet, env, path::Path, time::Duration};
 
+use tokio::time::sleep;
 use tracing::{error, warn};
 
 use crate::{
-    env::replay_note::{Place, ReplayNote},
+    env::{
+        Health,
+        replay_note::{Place, ReplayNote},
+        skip_file,
+    },
     format::printable,
     problem::{Problem, ProblemKind},
     state::Monitor,
@@ -13,6 +18,10 @@ use crate::{
 
 /// Lists the steps to skip, so that an operator needs no new build.
 const VARIABLE: &str = "QUORATE_SKIP";
+
+/// After a crash in a replay, a start waits this many ticks for a step to skip, and looks for one this often.
+const PAUSE_TICKS: u32 = 3;
+const LOOKS_PER_TICK: u32 = 10;
 
 #[derive(Default)]
 pub(super) struct Skips(BTreeSet<Place>);
@@ -34,21 +43,36 @@ impl Skips {
     }
 
     /// Tells a new replica's monitor what to skip, and reports a step during which the previous run in `dir` has ended.
-    pub(super) fn install(&self, monitor: &Monitor, dir: &Path) {
+    pub(super) async fn install(&self, monitor: &Monitor, dir: &Path, health: &Health, tick: Duration) {
         let mut suspects = BTreeSet::new();
         match ReplayNote::open(dir) {
             Ok((note, last)) => {
-                last.inspect(|place| report_crash(monitor, *place));
                 suspects = note.suspects();
                 monitor.failures.begin_noting(note);
+
+                if let Some(place) = last {
+                    health.pause(report_crash(monitor, place));
+                    self.await_operator(place, dir, tick).await;
+                }
             }
             Err(error) => warn!(%error, "a step that ends the process will not be named"),
         }
 
         // A wrong number must not erase a command that was acknowledged, or fail a later one.
-        monitor.failures.set_operators_skips(&self.0, &suspects);
+        let places = self.0.iter().copied().chain(skip_file::read(dir)).collect();
+        monitor.failures.set_operators_skips(&places, &suspects);
         if !self.0.is_empty() {
             self.report(monitor, &suspects);
+        }
+    }
+
+    /// A node that crashes in every start would otherwise never answer `quorate cluster`.
+    async fn await_operator(&self, place: Place, dir: &Path, tick: Duration) {
+        for _ in 0..PAUSE_TICKS * LOOKS_PER_TICK {
+            if self.0.contains(&place) || skip_file::read(dir) == Some(place) {
+                return;
+            }
+            sleep(tick / LOOKS_PER_TICK).await;
         }
     }
 
@@ -70,13 +94,12 @@ impl Skips {
     }
 }
 
-fn report_crash(monitor: &Monitor, place: Place) {
+fn report_crash(monitor: &Monitor, place: Place) -> Problem {
     let what = format!("the node's previous run ended while it was applying the step at index {place} again");
-    let advice = format!(
-        "If that step aborts or hangs on every node, start them with a corrected release, or with `{VARIABLE}={place}`"
-    );
+    let advice = "If that step aborts or hangs on all nodes, start them with a corrected release. Or";
 
-    let problem = Problem::new(ProblemKind::Crashed, what, advice);
+    let problem = Problem::new(ProblemKind::Crashed, what, advice).skippable(place);
     error!("{problem}");
-    monitor.problems.set("replay", problem);
+    monitor.problems.set("replay", problem.clone());
+    problem
 }

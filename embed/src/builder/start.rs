@@ -193,7 +193,7 @@ impl Builder {
             })
             .await
         };
-        health.track(start).await
+        health.track(S::PrivateAdapter::VERSION, start).await
     }
 }
 
@@ -208,10 +208,11 @@ async fn attempt<S: Replicate, F: Future<Output = Result<S::Machine>>>(
         let recorded_hash = context.recorded_hash;
         // A machine that only tries a backup has no directory of its own.
         let dir = context.disk.path().filter(|_| !context.identities.is_empty());
-        plan.watch_steps(monitor, dir.as_deref());
+        let watched = plan.watch_steps(monitor, dir);
 
         let machine = new(context, sinks.clone());
         async move {
+            watched.await;
             let replica = Replica::new::<S>(machine.await?, monitor.clone())?;
             Ok(AnyMachine::new(replica.with_checks(plan.checks(), recorded_hash)))
         }

@@ -4,7 +4,7 @@ use std::{cmp::Ordering, fmt};
 
 use quorate_transport_quic::PeerAddress;
 
-use crate::members::Record;
+use crate::{members::Record, settings::is_blank};
 
 /// Bounds the size of a status message and the number of concurrent probes.
 pub(super) const MAX_PEERS: usize = 64;
@@ -65,10 +65,6 @@ impl Address {
     pub(crate) const fn parsed(&self) -> &PeerAddress {
         &self.parsed
     }
-}
-
-fn is_blank(c: char) -> bool {
-    c.is_whitespace() || c == '\u{feff}'
 }
 
 impl PartialEq for Address {

@@ -16,6 +16,7 @@
 //! | `rival` | Decides which of two clusters that have met goes on serving (decision 42) |
 //! | `contenders` | Keeps nodes that were restored separately from serving apart, once they have met |
 //! | `presence`, `respond` | This node's durable state and phase, and its answers to peers |
+//! | `admin` | Its answers to operators, and their calls |
 //! | `member`, `running`, `patrol` | The running node's handle, its tasks, and its checks on its peers |
 //! | `survey` | Asks the other members for their clocks and commit indexes |
 //! | `wall_clock`, `reading` | Confirm the time with those clocks (decision 48) |
@@ -23,6 +24,7 @@
 //! | `system` | The real network and disk |
 
 pub(crate) mod address;
+pub(crate) mod admin;
 mod contenders;
 mod decide;
 mod enter;

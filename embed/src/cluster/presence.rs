@@ -9,13 +9,13 @@ use std::{
 
 use prost::Message as _;
 use quorate_runtime_tokio::BoxFuture;
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 use tracing::warn;
 
 use super::{
     Settings,
     address::Address,
-    moved,
+    admin, moved,
     protocol::{self, Answer, Caller, Join, Refusal, Request, ResponseFrame, Standing, Welcome},
     reading::Reading,
     respond::respond,
@@ -60,6 +60,7 @@ pub(super) struct Presence {
     pub(super) environment: Environment,
     /// Whether the directory had a node file before this start.
     pub(super) has_run_before: bool,
+    pub(super) admin_requests: Semaphore,
     inner: Mutex<Inner>,
     /// Held from reading the state until its replacement is durable.
     writing: tokio::sync::Mutex<()>,
@@ -139,6 +140,7 @@ impl Presence {
             settings,
             environment,
             has_run_before: file.is_some(),
+            admin_requests: Semaphore::new(admin::MAX_REQUESTS),
             inner,
             writing: tokio::sync::Mutex::default(),
         });

@@ -6,17 +6,23 @@ use prost::Message as _;
 use tokio::{task::JoinSet, time::timeout};
 
 use super::address::Address;
-use crate::{env::Network, members::Record};
+use crate::{
+    env::{Network, admin},
+    members::Record,
+};
 
 /// The timeout for requests that a peer answers from memory.
 pub(super) const QUICK: Duration = Duration::from_secs(2);
+
+/// The refusal of a request that a release does not know. Callers recognize it, so it must not change.
+pub(super) const UNKNOWN_REQUEST: &str = "it runs a release that does not know this request";
 
 /// How long a sponsor works on a [`Join`].
 pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct RequestFrame {
-    #[prost(oneof = "Request", tags = "1, 2, 3")]
+    #[prost(oneof = "Request", tags = "1, 2, 3, 4")]
     pub(super) request: Option<Request>,
 }
 
@@ -30,6 +36,8 @@ pub(super) enum Request {
     Confirm(u64),
     #[prost(message, tag = "3")]
     Join(Join),
+    #[prost(message, tag = "4")]
+    Admin(admin::Request),
 }
 
 /// The sender of a probe. All fields are empty if it does not identify itself.
@@ -50,7 +58,7 @@ pub(super) struct Caller {
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct ResponseFrame {
-    #[prost(oneof = "Response", tags = "1, 2, 3")]
+    #[prost(oneof = "Response", tags = "1, 2, 3, 5")]
     pub(super) response: Option<Response>,
     /// See [`Refusal::is_final`].
     #[prost(bool, tag = "4")]
@@ -87,6 +95,8 @@ pub(super) enum Response {
     Welcome(Welcome),
     #[prost(string, tag = "3")]
     Refused(String),
+    #[prost(message, tag = "5")]
+    Admin(admin::Response),
 }
 
 /// What a node says about itself. It is a member if `id` is set, and empty if `token` is set. Otherwise it is
@@ -234,7 +244,7 @@ pub(super) async fn ask(
 ) -> Result<Status, String> {
     match call(network, address, request, QUICK).await.map_err(|refusal| refusal.why)? {
         Response::Status(status) => Ok(status),
-        Response::Welcome(_) | Response::Refused(_) => Err("unexpected response".into()),
+        Response::Welcome(_) | Response::Refused(_) | Response::Admin(_) => Err("unexpected response".into()),
     }
 }
 

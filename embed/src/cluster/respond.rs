@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 use super::{
     Settings,
     address::{Address, MAX_PEERS},
+    admin,
     presence::{CALLER_LIFETIME, Inner, Phase, Presence},
     protocol::{self, Caller, Refusal, Request, RequestFrame, Response, Status},
 };
@@ -46,7 +47,8 @@ pub(super) async fn respond(presence: &Presence, request: Bytes) -> Result<Respo
                 ..welcome
             }))
         }
-        None => Err("it runs a release that does not know this request".into()),
+        Some(Request::Admin(request)) => admin::respond(presence, request).await,
+        None => Err(protocol::UNKNOWN_REQUEST.into()),
     }
 }
 

@@ -24,7 +24,6 @@ use super::{
     manual, patrol,
     presence::{Phase, Presence},
     sponsor::Admission,
-    system,
 };
 use crate::{
     env::RecordedHash,
@@ -37,6 +36,7 @@ use crate::{
         },
     },
     problem::{Problems, Supervisor},
+    settings::from_secrets,
 };
 
 /// How often a node that waits for a quorum says so.
@@ -49,7 +49,7 @@ pub(crate) struct AnyMember {
     presence: Arc<Presence>,
     /// Whether the member list had this node's record before this start.
     had_published: bool,
-    views: Views,
+    pub(crate) views: Views,
     stopped: watch::Receiver<Option<Stopped>>,
     pub(crate) problems: Arc<Problems>,
     _supervisor: JoinSet<()>,
@@ -130,12 +130,11 @@ impl AnyMember {
     }
 
     pub(crate) fn set_secret(&self, secrets: &str) -> Result<()> {
-        self.set_credentials(&system::credentials(secrets).map_err(Error::Config)?)
+        self.set_credentials(&from_secrets(secrets).map_err(Error::Config)?)
     }
 
     pub(crate) fn set_credentials(&self, credentials: &Credentials) -> Result<()> {
-        let network = self.presence.environment.network.as_ref();
-        network.map_or(Ok(()), |network| network.set_credentials(credentials).map_err(Error::Config))
+        self.survey().set_credentials(credentials).map_err(Error::Config)
     }
 
     pub(crate) async fn stopped(&self) -> Stopped {

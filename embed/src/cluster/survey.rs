@@ -3,6 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use quorate_core::{Index, NodeId};
+use quorate_transport_quic::Credentials;
 
 use super::{
     address::Address,
@@ -59,6 +60,11 @@ impl Survey {
     /// Returns what this node's clock says, which may be wrong.
     pub(crate) fn wall_time(&self) -> Duration {
         self.0.environment.clock.wall()
+    }
+
+    /// Replaces the credentials with which this node calls and is called.
+    pub(crate) fn set_credentials(&self, credentials: &Credentials) -> Result<(), String> {
+        self.0.environment.network.as_ref().map_or(Ok(()), |network| network.set_credentials(credentials))
     }
 
     /// Returns a random number from the node's environment.

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use quorate_core::{GroupId, Membership, NodeId};
 use quorate_runtime_tokio::BoxFuture;
 use quorate_storage_redb::{self as storage, ArchiveReader, DirectoryLock, Identity, RedbStore};
-use quorate_transport_quic::{BindError, CallError, ClusterId, Credentials, PeerAddress, PeerPort, Secret};
+use quorate_transport_quic::{BindError, CallError, ClusterId, Credentials, PeerAddress, PeerPort};
 use tokio::{
     sync::Mutex,
     task::spawn_blocking,
@@ -48,18 +48,6 @@ pub(super) const STORE_CACHE: usize = 4 << 20;
 /// How long to wait for a port that is in use. After a shutdown, a child process that is being spawned may still
 /// share the old socket.
 const BIND_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Derives credentials from secrets that are separated by commas or whitespace.
-pub(crate) fn credentials(secrets: &str) -> Result<Credentials, String> {
-    let items = secrets.split(|c: char| c == ',' || c.is_whitespace()).filter(|item| !item.is_empty());
-    let mut items: Vec<&str> = items.collect();
-    if items.is_empty() {
-        // Let the parser explain what a secret looks like.
-        items.push("");
-    }
-    let secrets = items.into_iter().map(str::parse).collect::<Result<Vec<Secret>, _>>();
-    Credentials::from_secrets(&secrets.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
-}
 
 /// Binds the port and locks the directory. The directory is created last, so a bad setting leaves nothing behind.
 pub(crate) async fn environment(
@@ -110,22 +98,28 @@ fn bind(
     listen: Option<SocketAddr>,
     credentials: &Credentials,
 ) -> Result<PeerPort, BindError> {
-    let at = |ip: IpAddr, port| PeerPort::bind(SocketAddr::new(ip, port), credentials);
-    let everywhere = |port| match at(Ipv6Addr::UNSPECIFIED.into(), port) {
-        Err(BindError::Listen { .. }) => at(Ipv4Addr::UNSPECIFIED.into(), port),
-        result => result,
-    };
     match (listen, advertise.parsed()) {
         (Some(listen), _) => PeerPort::bind(listen, credentials),
-        (None, PeerAddress::Socket(address)) if address.ip().is_loopback() => {
-            at(address.ip(), address.port())
-        }
-        (None, PeerAddress::Socket(address)) => everywhere(address.port()),
-        (None, PeerAddress::Name { host, port }) if host == "localhost" => {
-            at(Ipv4Addr::LOCALHOST.into(), *port)
-        }
-        (None, PeerAddress::Name { port, .. }) => everywhere(*port),
+        (None, PeerAddress::Socket(address)) => bind_towards(advertise, address.port(), credentials),
+        (None, PeerAddress::Name { port, .. }) => bind_towards(advertise, *port, credentials),
         (None, PeerAddress::Any(_)) => unreachable!("a parsed address has no alternatives"),
+    }
+}
+
+/// Binds `port` on loopback if `address` is there, and otherwise on all interfaces.
+pub(super) fn bind_towards(
+    address: &Address,
+    port: u16,
+    credentials: &Credentials,
+) -> Result<PeerPort, BindError> {
+    let at = |ip: IpAddr| PeerPort::bind(SocketAddr::new(ip, port), credentials);
+    match address.parsed() {
+        PeerAddress::Socket(address) if address.ip().is_loopback() => at(address.ip()),
+        PeerAddress::Name { host, .. } if host == "localhost" => at(Ipv4Addr::LOCALHOST.into()),
+        _ => match at(Ipv6Addr::UNSPECIFIED.into()) {
+            Err(BindError::Listen { .. }) => at(Ipv4Addr::UNSPECIFIED.into()),
+            result => result,
+        },
     }
 }
 

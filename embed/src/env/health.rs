@@ -9,6 +9,7 @@ use std::{
 use quorate_core::NodeId;
 use quorate_runtime_tokio::BoxFuture;
 
+use super::admin::{Action, Details};
 use crate::{
     error::Result,
     problem::{Problem, ProblemKind},
@@ -26,6 +27,10 @@ struct Shared {
     stage: Stage,
     /// `None` until Raft runs.
     node: Option<Weak<dyn Probe>>,
+    /// The `VERSION` of the application's release, or `None` unless a start is [tracked](Health::track).
+    release: Option<u32>,
+    /// What a start that [pauses](Health::pause) has to report.
+    crash: Option<Problem>,
 }
 
 #[derive(Clone)]
@@ -115,26 +120,42 @@ pub(crate) trait Probe: Send + Sync {
     fn is_running(&self) -> bool;
     fn is_ready(self: Arc<Self>) -> BoxFuture<bool>;
     fn status(self: Arc<Self>) -> BoxFuture<Status>;
+    fn is_stuck(&self) -> bool;
+    fn details(self: Arc<Self>) -> BoxFuture<Option<Details>>;
+    /// Carries out an operator's request, and returns what it has produced.
+    fn administer(self: Arc<Self>, action: Action) -> BoxFuture<Result<String>>;
 }
 
 impl Health {
     pub(crate) fn new() -> Self {
         let stage = Stage::Starting("it has not been started".into());
-        Self(Arc::new(Mutex::new(Shared { stage, node: None })))
+        Self(Arc::new(Mutex::new(Shared { stage, node: None, release: None, crash: None })))
     }
 
     /// Returns whether the node has started and [is ready](crate::Node::is_ready).
     pub async fn is_ready(&self) -> bool {
-        let Shared { stage, node } = self.lock().clone();
+        let Shared { stage, node, .. } = self.lock().clone();
         match (stage, node.and_then(|node| node.upgrade())) {
             (Stage::Started, Some(node)) => node.is_ready().await,
             _ => false,
         }
     }
 
+    /// Returns `false` if only a restart can help: the node has stopped, or has been [stalled](ProblemKind::Stalled) for
+    /// ten minutes. A node that waits for its peers is live.
+    #[must_use]
+    pub fn is_live(&self) -> bool {
+        let Shared { stage, node, .. } = self.lock().clone();
+        match (stage, node.and_then(|node| node.upgrade())) {
+            (Stage::Starting(_), node) => node.is_none_or(|node| !node.is_stuck()),
+            (Stage::Started, node) => node.is_some_and(|node| node.is_running() && !node.is_stuck()),
+            (Stage::Failed(_), _) => false,
+        }
+    }
+
     /// Returns the node's [status](crate::Node::status).
     pub async fn status(&self) -> Status {
-        let Shared { stage, node } = self.lock().clone();
+        let Shared { stage, node, crash, .. } = self.lock().clone();
         match (stage, node.and_then(|node| node.upgrade())) {
             (Stage::Started, Some(node)) => node.status().await,
             (Stage::Started, None) => Status::without_node(Role::Stopped, SHUT_DOWN.into()),
@@ -147,7 +168,11 @@ impl Health {
                 };
                 Status { role: Role::Starting, problem: Some(why), ..status }
             }
-            (Stage::Starting(why), None) => Status::without_node(Role::Starting, why),
+            (Stage::Starting(why), None) => {
+                let mut status = Status::without_node(Role::Starting, why);
+                status.problems.extend(crash);
+                status
+            }
             (Stage::Failed(why), _) => Status::without_node(Role::Stopped, why),
         }
     }
@@ -157,18 +182,37 @@ impl Health {
         self.lock().stage = Stage::Starting(why.to_owned());
     }
 
+    /// Records that the start waits for an operator, because the previous run has crashed.
+    pub(crate) fn pause(&self, crash: Problem) {
+        self.waiting("it pauses before it applies its log again");
+        self.lock().crash = Some(crash);
+    }
+
+    /// Returns the node, once Raft runs.
+    pub(crate) fn node(&self) -> Option<Arc<dyn Probe>> {
+        self.lock().node.as_ref()?.upgrade()
+    }
+
+    pub(crate) fn release(&self) -> Option<u32> {
+        self.lock().release
+    }
+
+    /// Returns `false` for a bare [`Member`](crate::cluster::Member), which reports nothing.
+    pub(crate) fn is_tracked(&self) -> bool {
+        self.release().is_some()
+    }
+
     pub(crate) fn attach(&self, node: Weak<dyn Probe>) {
         self.lock().node = Some(node);
     }
 
     /// Returns the handle for a start. A clone of a builder must not take over that of a running node.
     pub(crate) fn for_start(&self) -> Self {
-        let node = self.lock().node.as_ref().and_then(Weak::upgrade);
-        if node.is_some_and(|node| node.is_running()) { Self::new() } else { self.clone() }
+        if self.node().is_some_and(|node| node.is_running()) { Self::new() } else { self.clone() }
     }
 
     /// Runs a start, and records its outcome, also if it is cancelled.
-    pub(crate) async fn track<T>(&self, start: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(crate) async fn track<T>(&self, release: u32, start: impl Future<Output = Result<T>>) -> Result<T> {
         struct Outcome<'a>(&'a Health, Stage);
 
         impl Drop for Outcome<'_> {
@@ -177,7 +221,9 @@ impl Health {
             }
         }
 
-        *self.lock() = Shared { stage: Stage::Starting("it is opening its data".into()), node: None };
+        let stage = Stage::Starting("it is opening its data".into());
+        *self.lock() = Shared { stage, node: None, release: Some(release), crash: None };
+
         let mut outcome = Outcome(self, Stage::Failed("its start was cancelled".into()));
         let result = start.await;
         outcome.1 = result.as_ref().map_or_else(|error| Stage::Failed(error.to_string()), |_| Stage::Started);

@@ -8,9 +8,11 @@
 //! | `state_dir` | The real directory of a state on disk, and the names of its files |
 //! | `backup_file`, `partial` | Write and read one backup, under a temporary name until it is complete |
 //! | `space` | The free space of a disk, and the reserve file |
-//! | `health` | The handle for health checks |
+//! | `health`, `admin` | The handle for health checks, and the messages of operators |
 //! | `build`, `replay_note` | The identity of the executable, and the file that says where a replay has died |
+//! | `skip_file` | The step that an operator has asked to skip |
 
+pub(crate) mod admin;
 pub(crate) mod backup_file;
 pub(crate) mod build;
 pub mod environment;
@@ -19,6 +21,7 @@ mod machine;
 pub(crate) mod partial;
 mod random;
 pub(crate) mod replay_note;
+pub(crate) mod skip_file;
 pub(crate) mod space;
 pub(crate) mod state_dir;
 

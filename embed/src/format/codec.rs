@@ -246,6 +246,11 @@ pub(crate) fn refusal_in(reply: &[u8]) -> Option<CodecError> {
     reply.strip_prefix(&[REFUSAL]).map(|why| unencodable(String::from_utf8_lossy(why)))
 }
 
+/// Returns whether `reply` is that of a command which has failed, and which may succeed if it is repeated.
+pub(crate) const fn had_no_effect(reply: &[u8]) -> bool {
+    matches!(reply, [FAILED_STEP | REFUSAL | NO_SPACE, ..])
+}
+
 /// serde does not show which variant of an untagged enum it serializes, but the outermost one can be seen.
 pub(super) fn is_same_variant<T>(a: &T, b: &T) -> bool {
     discriminant(a) == discriminant(b) || type_path::<T>() == type_path::<Cow<'_, str>>()

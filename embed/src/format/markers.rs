@@ -21,7 +21,7 @@ pub(crate) const STATE_HASH: u8 = 0xfb;
 /// Starts an [envelope](super::envelope). Alone, it is the reply to a command whose fence does not match its entry.
 pub(crate) const ENVELOPE: u8 = 0xfa;
 
-/// In a snapshot, precedes the clock and the timers.
+/// In a snapshot, precedes the clock, the timers and the idempotency keys.
 pub(crate) const TIMELINE: u8 = 0xf9;
 
 /// Starts the text that takes the place of the reply to a command that had no effect.
@@ -41,6 +41,9 @@ pub(crate) const CONFLICT: u8 = 0xf4;
 
 /// The reply to a command that would have grown the tables on a full disk.
 pub(crate) const NO_SPACE: u8 = 0xf3;
+
+/// Starts a command with an [idempotency key](super::keyed), and the replies that concern the key.
+pub(crate) const KEYED: u8 = 0xf2;
 
 /// The first bytes of the snapshots and backups of a [`Node`](crate::Node).
 pub(crate) const SNAPSHOT_MAGIC: &[u8; 4] = b"QREP";

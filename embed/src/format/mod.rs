@@ -11,6 +11,7 @@
 //! | `row`, `weight` | Hash the value in a row of a table, and estimate its size |
 //! | `batch` | Joins several commands, or their replies |
 //! | `envelope` | Carries the time, a seed and a fence through the log |
+//! | `keyed` | Carries a command's idempotency key |
 //! | `stream` | Adapts a snapshot's source and sink to `std::io` |
 
 pub(crate) mod batch;
@@ -19,6 +20,7 @@ pub(crate) mod codec;
 pub(crate) mod envelope;
 pub(crate) mod fingerprint;
 pub(crate) mod hash;
+pub(crate) mod keyed;
 pub(crate) mod markers;
 pub(crate) mod names;
 pub(crate) mod row;

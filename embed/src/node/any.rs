@@ -29,9 +29,11 @@ use crate::{
     env::{
         BoxedFuture, Health,
         backup_file::{self, Source},
+        skip_file,
     },
     error::{Error, Result, Stopped},
     replica::DowncastReplica,
+    settings::Trust,
     state::{Flag, Kind},
 };
 
@@ -52,6 +54,7 @@ pub(crate) struct Options {
     pub(crate) initial_hash: Option<u64>,
     pub(crate) backups: Option<Schedule>,
     pub(crate) meter: Meter,
+    pub(crate) trust: Option<Trust>,
     pub(crate) health: Health,
 }
 
@@ -72,12 +75,14 @@ impl AnyNode {
     ) -> BoxedFuture<'_, Result<Self, Stopped>> {
         let monitor = guard.monitor.clone();
         let raft = member.raft().clone();
-        let envelopes = EnvelopeWriter::new(member.survey(), monitor.clone(), options.kind.uses_context());
+        let envelopes = EnvelopeWriter::new(member.survey(), monitor.clone(), options.kind);
         let (report, backups) = watch::channel(Progress::default());
         let shared = Arc::new(NodeShared {
             submitter: Submitter::new(raft.clone(), options.kind.is_typed(), options.limits, envelopes),
             raft,
             replica,
+            members: member.client.clone(),
+            views: member.views.clone(),
             monitor,
             file: member.node_file(),
             survey: member.survey(),
@@ -89,6 +94,9 @@ impl AnyNode {
             dir: member.dir(),
             backup_dir: options.backups.as_ref().map(|schedule| schedule.dir.clone()),
             meter: options.meter.clone(),
+            measured: Mutex::default(),
+            requested_backup: Arc::default(),
+            trust: options.trust.clone(),
             guard,
             has_run_before: member.has_run_before(),
             has_started: Flag::default(),
@@ -97,6 +105,7 @@ impl AnyNode {
             stopped: member.stop_reason(),
             backups,
             is_stalled: Flag::default(),
+            is_stuck: Flag::default(),
             is_hash_arbitrary: false.into(),
         });
         shared.guard.attach(&shared);
@@ -111,6 +120,9 @@ impl AnyNode {
                 node.member.shutdown().await;
                 return Err(node.shared.monitor.fault().cloned().unwrap_or(stopped));
             }
+
+            // The log has the verdict on a skipped step by now.
+            node.shared.dir.as_deref().inspect(|dir| skip_file::remove(dir));
 
             node.shared.has_started.set(true);
             node.spawn(TASKS);
@@ -271,7 +283,7 @@ impl AnyNode {
         })
     }
 
-    async fn explained<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(super) async fn explained<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
         match call.await {
             Ok(value) => Ok(value),
             Err(error) => Err(self.explain(error).await),

@@ -30,7 +30,7 @@ pub(super) fn dispute() -> Problem {
 
 const END_DISPUTE: &str = "Start the missing members, \
     roll back a new release, or restart a node whose memory may be corrupt. If that does not help, call `keep_state` \
-    for the member whose state to keep, or start that member once with `stop_on_divergence(false)`";
+    or run `quorate cluster keep-state` for the member whose state to keep, or start that member once with `stop_on_divergence(false)`";
 
 /// Why a state was not confirmed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]

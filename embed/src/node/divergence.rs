@@ -66,7 +66,7 @@ impl NodeShared {
                     node = %self.raft.id(),
                     "this node is waiting: its state differs from another member's, and no majority agrees on one. \
                      Start the missing members. To keep one member's state, start all with `stop_on_divergence(false)` \
-                     and this release of quorate, and then call `keep_state`"
+                     and this release of quorate, and then run `quorate cluster keep-state`"
                 );
             }
         }

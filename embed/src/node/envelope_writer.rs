@@ -8,8 +8,8 @@ use tokio::time::sleep;
 
 use crate::{
     cluster::{Survey, WallClock},
-    format::{Formats, envelope::Envelope},
-    state::Monitor,
+    format::{Formats, envelope::Envelope, markers::KEYED},
+    state::{Kind, Monitor},
 };
 
 pub(super) struct EnvelopeWriter {
@@ -18,6 +18,8 @@ pub(super) struct EnvelopeWriter {
     pub(super) clock: WallClock,
     /// Whether all commands get an envelope, and not only fenced ones.
     pub(super) uses_context: bool,
+    /// The commands of a hand-written state machine may start with any byte.
+    is_typed: bool,
 }
 
 /// The time for an envelope. Only [`EnvelopeWriter::time`] creates one, so no command can be sent with an unconfirmed
@@ -31,8 +33,9 @@ pub(super) struct ConfirmedTime {
 }
 
 impl EnvelopeWriter {
-    pub(super) fn new(survey: Survey, monitor: Arc<Monitor>, uses_context: bool) -> Self {
-        Self { clock: WallClock::new(survey.clone()), survey, monitor, uses_context }
+    pub(super) fn new(survey: Survey, monitor: Arc<Monitor>, kind: Kind) -> Self {
+        let clock = WallClock::new(survey.clone());
+        Self { clock, survey, monitor, uses_context: kind.uses_context(), is_typed: kind.is_typed() }
     }
 
     /// Returns whether the application can read the time, and all members can read an envelope.
@@ -57,9 +60,14 @@ impl EnvelopeWriter {
         self.clock.until_confirmed(last_reset).await;
     }
 
-    /// Adds an envelope if the application needs one and all members can read it.
+    /// Returns whether `command` has an idempotency key, whose age is measured by the stamps of envelopes.
+    pub(super) fn has_key(&self, command: &[u8]) -> bool {
+        self.is_typed && command.first() == Some(&KEYED)
+    }
+
+    /// Adds an envelope if the application or the command needs one, and all members can read it.
     pub(super) fn seal(&self, contents: Bytes, time: ConfirmedTime) -> Bytes {
-        if time.wall.is_some() {
+        if time.wall.is_some() || self.has_key(&contents) {
             return self.enclose(&contents, Term(0), time);
         }
         contents

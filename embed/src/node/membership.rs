@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_core::NodeId;
 use tokio::time::timeout;
 
-use super::AnyNode;
+use super::{AnyNode, shared::NodeShared};
 use crate::{
     cluster::address::Address,
     env::BoxedFuture,
@@ -63,11 +63,23 @@ impl AnyNode {
     }
 
     pub(super) async fn remove_member(&self, id: NodeId) -> Result<()> {
-        let has_removed_itself =
-            || id == self.shared.raft.id() && self.shared.stop_reason() == Some(Stopped::Removed(id));
+        self.explained(self.shared.remove_member(id)).await
+    }
+
+    pub(super) async fn add_learner(&self, address: &str) -> Result<NodeId> {
+        self.explained(self.shared.add_learner(address)).await
+    }
+
+    pub(super) async fn promote(&self, id: NodeId) -> Result<()> {
+        self.explained(self.shared.promote(id)).await
+    }
+}
+
+impl NodeShared {
+    pub(super) async fn remove_member(&self, id: NodeId) -> Result<()> {
         match self.change(Kind::Remove, id.0, Vec::new()).await {
             // A node may stop before it applies its own removal.
-            Err(_) if has_removed_itself() => Ok(()),
+            Err(_) if id == self.raft.id() && self.stop_reason() == Some(Stopped::Removed(id)) => Ok(()),
             result => result.map(drop),
         }
     }
@@ -83,11 +95,11 @@ impl AnyNode {
 
     fn change(&self, kind: Kind, id: u64, urls: Vec<String>) -> BoxedFuture<'_, Result<NodeId>> {
         Box::pin(async move {
-            let request = self.member.client.request(kind, id, urls);
+            let request = self.members.request(kind, id, urls);
             match timeout(CHANGE_TIMEOUT, request).await.unwrap_or(Err(UpdateError::Unknown)) {
                 Ok(id) => Ok(id),
                 Err(UpdateError::Rejected(why)) => Err(why.into()),
-                Err(UpdateError::Propose(error)) => Err(self.explain(error.into()).await),
+                Err(UpdateError::Propose(error)) => Err(error.into()),
                 Err(unknown @ UpdateError::Unknown) => Err(Error::Unknown(unknown.to_string())),
             }
         })

@@ -16,19 +16,27 @@
 //! | `tasks`, `stalls` | List the supervised tasks; notice a state machine that is stuck |
 //! | `space`, `upkeep` | Watch the disk's free space; check the release against the tables, and scrub them |
 //! | `ticks`, `skew` | Drive the replicated clock; report and correct its error |
-//! | `leader`, `status`, `backup` | Tasks on the leader, health checks, and backups |
+//! | `once`, `waiting` | Propose with an idempotency key; wait for a condition |
+//! | `leader`, `delivery` | Run a task on the leader; deliver an outbox from there |
+//! | `status`, `admin`, `backup` | Health checks, the operator's requests, and backups |
+//! | `process`, `gauges` | Wait for signals and reload the credentials; set the metrics of an application |
 
+mod admin;
 mod any;
 pub(crate) mod backup;
 mod confirmation;
+mod delivery;
 mod divergence;
 mod entry_sender;
 mod envelope_writer;
+mod gauges;
 mod guard;
 mod holds;
 mod large_state;
 mod leader;
 mod membership;
+mod once;
+mod process;
 mod repair;
 mod shared;
 mod skew;
@@ -42,9 +50,11 @@ mod ticks;
 mod upkeep;
 mod verdicts;
 mod versions;
+mod waiting;
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
+use bytes::Bytes;
 use quorate_core::{Index, NodeId, Term};
 use quorate_runtime_tokio as runtime;
 use quorate_runtime_tokio::Consistency;
@@ -64,8 +74,10 @@ use crate::{
 use shared::NodeShared;
 
 pub(crate) use any::{AnyNode, Options};
+pub use delivery::Delivery;
 pub(crate) use guard::Guard;
 pub use membership::MemberInfo;
+pub(crate) use once::KeyLimits;
 pub(crate) use shared::CheckPolicy;
 pub(crate) use space::Meter;
 pub(crate) use submit::{Limits, entry_overhead};
@@ -111,25 +123,42 @@ impl<S: Replicate> Node<S> {
     /// commands are applied in any order, and those of a [`Service`](crate::service::Service) may share a log entry.
     ///
     /// If the call is cancelled while the command waits for a leader, the command is dropped. If it has been sent,
-    /// it may still be applied.
+    /// it may still be applied. If your own clients retry, use [`Node::propose_once`].
     ///
     /// # Errors
     /// After [`Error::Unknown`], the command may or may not be applied. After [`Error::Reply`] it was applied.
     /// After any other error it was not.
     pub async fn propose(&self, command: S::Command) -> Result<S::Reply> {
+        if self.lacks_space_for(&command) {
+            return Err(Error::NoSpace);
+        }
+        self.propose_regardless_of_space(command).await
+    }
+
+    async fn propose_regardless_of_space(&self, command: S::Command) -> Result<S::Reply> {
+        let deadline = Instant::now() + self.shared().submitter.limits().timeout;
+        let (command, required_version) = self.encode(command)?;
+        let reply = self.any().propose(command, required_version, self.fence, deadline).await?;
+        self.decode(reply).await
+    }
+
+    fn lacks_space_for(&self, command: &S::Command) -> bool {
+        self.shared().monitor.is_out_of_space.get() && !S::PrivateAdapter::frees_space(command)
+    }
+
+    /// Returns the encoding of a command that every member can decode, and the version that it needs.
+    fn encode(&self, command: S::Command) -> Result<(Bytes, u32)> {
         let shared = self.shared();
-        let deadline = Instant::now() + shared.submitter.limits().timeout;
         let required_version = S::PrivateAdapter::required_version(&command);
+
         // A command of a later version has an error of its own.
         if shared.monitor.has_unknown_variants.get() && required_version <= shared.monitor.version() {
             shared.refuse_unknown_variant(&|variant| S::PrivateAdapter::has_variant(&command, variant))?;
         }
-        if shared.monitor.is_out_of_space.get() && !S::PrivateAdapter::frees_space(&command) {
-            return Err(Error::NoSpace);
-        }
-        let command = S::PrivateAdapter::encode(command, shared.monitor.formats())?;
+        Ok((S::PrivateAdapter::encode(command, shared.monitor.formats())?, required_version))
+    }
 
-        let reply = self.any().propose(command, required_version, self.fence, deadline).await?;
+    async fn decode(&self, reply: Bytes) -> Result<S::Reply> {
         if S::PrivateAdapter::KIND.is_typed()
             && let Some((index, position)) = codec::failed_step_in(&reply)
         {
@@ -196,7 +225,7 @@ impl<S: Replicate> Node<S> {
 
     /// Sets the service's [time](crate::service::Context::now) to that of the nodes' clocks, **even if it then goes
     /// back**. Use it when [`Status::clock_skew`] shows that wrong clocks have moved it ahead: correct those, and call
-    /// this on any one node. Pending timers keep their delays, and times that the state has stored do not change.
+    /// this on any one node. Pending timers keep their delays or dates, and times that the state has stored do not change.
     ///
     /// Afterwards, releases of this crate before 0.1.3 cannot run in the cluster.
     ///
@@ -320,6 +349,16 @@ impl<S: Replicate> Node<S> {
     /// the directory of a state on disk locked.
     pub async fn shutdown(&self) {
         self.any().shutdown().await;
+    }
+
+    /// Runs until the process gets `SIGTERM` or `SIGINT`, or the node stops, and then [shuts it down](Node::shutdown),
+    /// which hands over leadership. Make it the last call in `main`, because neither signal ends the process afterwards.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`] if the node has stopped without a signal. Exit with a failure then, so that a supervisor
+    /// restarts the process.
+    pub async fn run_until_signal(&self) -> Result<()> {
+        self.any().run_until_signal().await
     }
 
     fn begin_read<R: Send + 'static>(

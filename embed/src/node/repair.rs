@@ -291,7 +291,7 @@ impl NodeShared {
             sources.join(", ")
         );
         let advice = "If they no longer run the release that has computed that state, start one with it, until the others \
-            are ready. If most members are lost, call `keep_state` on one that serves";
+            are ready. If most members are lost, run `quorate cluster keep-state` for one that serves";
         Problem::new(ProblemKind::Diverged, what, advice)
     }
 

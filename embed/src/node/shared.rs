@@ -18,9 +18,12 @@ use tracing::error;
 use super::{backup, guard::Guard, space::Meter, submit::Submitter, versions::Offer};
 use crate::{
     cluster::{NodeFile, Survey},
+    env::space::Measurement,
     error::Stopped,
+    members::control::{Client, view::Views},
     problem::{ProblemKind, Problems},
     replica::{AnyReplica, DowncastReplica},
+    settings::Trust,
     state::{Flag, Kind, Monitor},
 };
 
@@ -31,6 +34,9 @@ pub(super) const POLL: Duration = Duration::from_millis(10);
 pub(super) struct NodeShared {
     pub(super) raft: runtime::Node<AnyMachine>,
     pub(super) replica: DowncastReplica,
+    /// Changes the members, and has a recent sample of them.
+    pub(super) members: Client,
+    pub(super) views: Views,
     pub(super) submitter: Submitter,
     pub(super) monitor: Arc<Monitor>,
     pub(super) file: NodeFile,
@@ -47,6 +53,11 @@ pub(super) struct NodeShared {
     /// See [`Builder::backups`](crate::Builder::backups).
     pub(super) backup_dir: Option<PathBuf>,
     pub(super) meter: Meter,
+    pub(super) measured: Mutex<Option<Measurement>>,
+    /// Held while this node writes a backup that an operator has asked for.
+    pub(super) requested_backup: Arc<tokio::sync::Mutex<()>>,
+    /// The files that the credentials come from, if any.
+    pub(super) trust: Option<Trust>,
     pub(super) guard: Arc<Guard>,
     /// Whether the node's directory was in use before this start.
     pub(super) has_run_before: bool,
@@ -59,6 +70,8 @@ pub(super) struct NodeShared {
     pub(super) backups: watch::Receiver<backup::Progress>,
     /// The state machine has finished nothing for a while.
     pub(super) is_stalled: Flag,
+    /// That has lasted so long that a restart is the better choice.
+    pub(super) is_stuck: Flag,
     /// Equal states were found to have different hashes.
     pub(super) is_hash_arbitrary: AtomicBool,
 }

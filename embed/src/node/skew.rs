@@ -30,7 +30,7 @@ impl NodeShared {
             ),
             Some(skew) if skew > CLOCK_TOLERANCE => (
                 format!("the service's time is {} s ahead of the nodes' clocks", skew.as_secs()),
-                "If those are right, call `Node::reset_clock`",
+                "If those are right, run `quorate cluster reset-clock` or call `Node::reset_clock`",
             ),
             None | Some(_) => {
                 let error = envelopes.clock.own_error().filter(|error| *error > CLOCK_TOLERANCE)?;

@@ -1,6 +1,11 @@
 //! Watches the node's disk, and has the cluster refuse growth before that is full (decision 58).
 
-use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    path::PathBuf,
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
 
 use quorate_core::Index;
 use tokio::time::{Instant, sleep};
@@ -111,10 +116,15 @@ impl NodeShared {
             let former = level;
             level = measurement.level(usage, former);
             self.show_level(level, former, measurement);
+            *self.measured.lock().unwrap_or_else(PoisonError::into_inner) = Some(measurement);
 
             let room = measurement.room(usage).min(measurement.log.free);
             sleep(if room < SHORT_PAUSE_BELOW { SHORT_PAUSE } else { PAUSE }).await;
         }
+    }
+
+    pub(super) fn last_measurement(&self) -> Option<Measurement> {
+        *self.measured.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn show_level(&self, level: Level, former: Level, measurement: Measurement) {

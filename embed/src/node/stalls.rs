@@ -1,15 +1,22 @@
 //! Notices that the state machine is stuck in the application's code. The runtime gets leadership away from it.
 
-use std::{pin::pin, sync::atomic::Ordering::Relaxed};
+use std::{pin::pin, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
 
 use super::shared::NodeShared;
-use crate::problem::{Problem, ProblemKind};
+use crate::{
+    env::skip_file,
+    problem::{Problem, ProblemKind},
+};
 
 /// The state machine has stalled once it has finished nothing for this many ticks.
 const STALL_TICKS: u32 = 3;
+
+/// A node that has stalled for this long is no longer live. A migration stalls all nodes at once, and a restart would
+/// begin it again.
+const STUCK_AFTER: Duration = Duration::from_secs(600);
 
 impl NodeShared {
     /// Reports each stall. Never returns.
@@ -34,6 +41,7 @@ impl NodeShared {
                 loop {
                     self.monitor.failures.running().inspect(|place| self.monitor.failures.suspect(*place));
                     self.monitor.problems.set("stall", self.stall_problem(began));
+                    self.is_stuck.set(began.elapsed() >= STUCK_AFTER);
                     sleep(self.policy.tick).await;
                 }
             };
@@ -44,7 +52,11 @@ impl NodeShared {
             }
 
             self.is_stalled.set(false);
+            self.is_stuck.set(false);
             self.monitor.problems.clear("stall", ProblemKind::Stalled);
+
+            // The step has been applied after all, so no later start may skip it.
+            self.dir.as_deref().inspect(|dir| skip_file::remove(dir));
             info!(node = %self.raft.id(), "the state machine has resumed after {:.1?}", began.elapsed());
         }
     }
@@ -90,10 +102,9 @@ impl NodeShared {
             Some(place) => Problem::new(
                 ProblemKind::Stalled,
                 format!("the step at index {place} has been running for {seconds} s"),
-                format!(
-                    "If it hangs on this node alone, restart it. If it hangs on all, start them with `QUORATE_SKIP={place}`"
-                ),
-            ),
+                "If it hangs on this node alone, restart it. If it hangs on all nodes,",
+            )
+            .skippable(place),
             None => Problem::new(
                 ProblemKind::Stalled,
                 format!("the state machine has been busy with a read, a hash or a snapshot for {seconds} s"),

@@ -11,12 +11,36 @@ use super::{
     shared::NodeShared,
 };
 use crate::{
-    env::{Probe, Role, Status},
-    error::Stopped,
+    env::{
+        Probe, Role, Status,
+        admin::{Action, Details},
+    },
+    error::{Result, Stopped},
     problem::{Problem, ProblemKind},
 };
 
 impl NodeShared {
+    /// Returns everything that is wrong with a running node.
+    pub(super) async fn problems(&self) -> Vec<Problem> {
+        let switch_problem = self.current_offer().problem.filter(|_| self.release > self.monitor.version());
+        let backup_problem = self.backups.borrow().problem();
+        let leader = self.raft.leadership().borrow().leader;
+        let found = [
+            self.state_problem(),
+            switch_problem,
+            self.clock_problem(),
+            backup_problem,
+            self.alarm_problem(),
+        ];
+
+        let mut problems: Vec<_> = found.into_iter().flatten().collect();
+        problems.extend(self.monitor.problems.list());
+        problems.extend(self.member_problems.list());
+        problems.extend(self.quorum_problem(leader).await);
+        problems.sort_by_key(|problem| problem.kind);
+        problems
+    }
+
     /// Returns why this node's state cannot be trusted.
     fn state_problem(&self) -> Option<Problem> {
         let has_departed = self.monitor.standing().departure.is_some();
@@ -99,24 +123,9 @@ impl Probe for NodeShared {
                 None => None,
             };
             let applied = self.raft.progress().borrow().applied;
-            let state_problem = self.state_problem();
-            let differs = state_problem.as_ref().is_some_and(|problem| problem.kind != ProblemKind::Damaged);
+            let differs = self.state_problem().is_some_and(|problem| problem.kind != ProblemKind::Damaged);
             let is_diverged = differs || self.is_disputed_before_gate().await;
-            let backups = self.backups.borrow().clone();
-            let switch_problem =
-                self.current_offer().problem.filter(|_| self.release > self.monitor.version());
-            let problems = [
-                state_problem,
-                switch_problem,
-                self.clock_problem(),
-                backups.problem(),
-                self.alarm_problem(),
-            ];
-            let mut problems: Vec<_> = problems.into_iter().flatten().collect();
-            problems.extend(self.monitor.problems.list());
-            problems.extend(self.member_problems.list());
-            problems.extend(self.quorum_problem(leader).await);
-            problems.sort_by_key(|problem| problem.kind);
+            let problems = self.problems().await;
 
             Status {
                 role: match progress.leadership.role {
@@ -135,8 +144,20 @@ impl Probe for NodeShared {
                     .reduce(|first, second| format!("{first}; {second}")),
                 problems,
                 failed_steps: self.monitor.standing().count.as_ref().map_or(0, |count| count.verdicts.failed),
-                is_backup_overdue: backups.is_overdue(),
+                is_backup_overdue: self.backups.borrow().is_overdue(),
             }
         })
+    }
+
+    fn is_stuck(&self) -> bool {
+        self.is_stuck.get()
+    }
+
+    fn details(self: Arc<Self>) -> BoxFuture<Option<Details>> {
+        Box::pin(async move { self.collect_details().await })
+    }
+
+    fn administer(self: Arc<Self>, action: Action) -> BoxFuture<Result<String>> {
+        Box::pin(async move { self.carry_out(action).await })
     }
 }

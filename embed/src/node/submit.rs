@@ -16,11 +16,15 @@ use tokio::{
 use super::{
     entry_sender::{Call, EntrySender},
     envelope_writer::{ConfirmedTime, EnvelopeWriter},
+    once::KeyLimits,
 };
 use crate::{
     env::BoxedFuture,
     error::{Error, Result},
-    format::{batch, envelope::DEPOSED},
+    format::{
+        batch,
+        envelope::{self, DEPOSED},
+    },
     problem::Supervisor,
 };
 
@@ -52,6 +56,7 @@ pub(crate) struct Limits {
     /// The size of the largest command that a caller may submit, and of the largest that the log takes.
     pub(crate) command_bytes: usize,
     pub(crate) entry_bytes: usize,
+    pub(crate) keys: KeyLimits,
 }
 
 pub(super) struct Submitter {
@@ -70,7 +75,10 @@ impl Submitter {
         envelopes: EnvelopeWriter,
     ) -> Self {
         let sender = Arc::new(EntrySender::new(raft, limits.timeout, envelopes));
-        let batch_size = batch::capacity(limits.entry_bytes, MAX_COMMAND_BYTES).min(MAX_COMMANDS);
+
+        // A batch with a key has an envelope, even if others do without.
+        let batch_bytes = limits.entry_bytes.saturating_sub(envelope::BYTES);
+        let batch_size = batch::capacity(batch_bytes, MAX_COMMAND_BYTES).min(MAX_COMMANDS);
         let mut lanes = JoinSet::new();
         let queue = (takes_batches && batch_size > 0).then(|| {
             let (queue, waiting) = mpsc::channel(2 * MAX_COMMANDS);
@@ -165,7 +173,11 @@ fn abandoned() -> Error {
 /// Proposes whatever is waiting, one batch at a time.
 async fn lane(sender: &EntrySender, waiting: &Mutex<mpsc::Receiver<Call>>, size: usize) {
     let join = |calls: &[Call], time| {
-        let envelope = sender.envelopes.seal(Bytes::new(), time);
+        let envelopes = &sender.envelopes;
+        let envelope = match calls.iter().any(|call| envelopes.has_key(&call.command)) {
+            true => envelopes.enclose(&[], Term(0), time),
+            false => envelopes.seal(Bytes::new(), time),
+        };
         batch::join(&envelope, calls.iter().map(|call| &call.command)).expect("the commands are small")
     };
     let mut calls = Vec::new();

@@ -25,6 +25,15 @@ pub(super) const EARLY_TASKS: &[Task] = &[
     ("gives verdicts", |node| once_caught_up(node, node.lead_verdicts())),
     ("watches failed steps", |node| once_caught_up(node, node.watch_failures())),
     ("watches the disk", |node| Box::pin(node.watch_space())),
+    ("reloads the credentials", |node| {
+        Box::pin(async {
+            if let Some(trust) = &node.trust {
+                node.follow_credentials(trust).await;
+            }
+        })
+    }),
+    // A simulated node has no directory, and no metrics.
+    ("sets gauges", |node| run_if(node.dir.is_some(), node.publish_gauges())),
     ("reports a full disk", |node| run_if(node.kind.is_typed(), once_caught_up(node, node.report_space()))),
 ];
 

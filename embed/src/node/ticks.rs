@@ -45,7 +45,7 @@ impl NodeShared {
 
     /// Returns when this node must append a tick, if at all.
     fn next_tick(&self) -> Option<Instant> {
-        self.monitor.stopwatch.next_tick().filter(|_| self.term_as_leader().is_some())
+        self.monitor.stopwatch.next_tick(self.term_as_leader()?)
     }
 
     /// Returns whether the tick was applied.

@@ -64,25 +64,19 @@ impl NodeShared {
         let obstacle = count.verdicts.check_failure(step, &count.voters, &count.voters).err();
         let Step { index, position } = step;
 
-        let (what, advice) = if obstacle == Some(Obstacle::OtherBuild) {
-            (
-                format!(
-                    "a step at index {index} has failed here, but another build may have acknowledged it"
-                ),
-                format!(
-                    "Start one voter with the build that was leading then, or with a corrected one. To drop the step \
-                     even so, start the nodes with `QUORATE_SKIP={index}.{position}`"
-                ),
-            )
+        let problem = if obstacle == Some(Obstacle::OtherBuild) {
+            let what = format!(
+                "a step at index {index} has failed here, but another build may have acknowledged it"
+            );
+            let advice = "Start one voter with the build that was leading then, or with a corrected one. To have the \
+                nodes drop the step even so,";
+            Problem::new(ProblemKind::Undecided, what, advice).skippable(format_args!("{index}.{position}"))
         } else {
-            (
-                format!(
-                    "a step at index {index} has failed here, and most voters have not said whether it did there"
-                ),
-                "Check that they run, and that they have caught up".to_owned(),
-            )
+            let what = format!(
+                "a step at index {index} has failed here, and most voters have not said whether it did there"
+            );
+            Problem::new(ProblemKind::Undecided, what, "Check that they run, and that they have caught up")
         };
-        let problem = Problem::new(ProblemKind::Undecided, what, advice);
 
         // No other member is going to run that build.
         if obstacle == Some(Obstacle::OtherBuild) && count.voters == [self.raft.id().0] {

@@ -35,7 +35,7 @@ pub(super) const NEEDS_NEW_RELEASE: &str = "every member must have started with 
 
 /// What to do about a failed rehearsal.
 const CORRECT_IT: &str = "Correct the release, or roll it back. If the data is the cause, correct that, and then restart \
-    this node or call its `switch_version`";
+    this node or run `quorate cluster switch-version`";
 
 /// What this node has found out about the switch to its release's version.
 #[derive(Clone, Default, Debug)]
@@ -402,7 +402,7 @@ impl NodeShared {
         // Each further attempt would write as much again.
         if matches!(error, Error::Backup(_)) {
             let advice = "Make room, or set `Builder::backups` to a directory that has some. Then restart this node, or \
-                call `switch_version`";
+                run `quorate cluster switch-version`";
             self.withdraw_offer(&format!("it needs a backup first ({error})"), advice);
             self.announce().await;
         }

@@ -26,6 +26,8 @@ pub struct Problem {
     pub what: String,
     /// What to do about it. The wording may change.
     pub advice: String,
+    /// The step that an operator may skip because of it.
+    pub(crate) step: Option<String>,
 }
 
 /// What a [`Problem`] concerns.
@@ -62,17 +64,33 @@ pub enum ProblemKind {
     Migration,
     /// A [leader's task](crate::Node::while_leader), or one of the node's own, has failed within the last ten minutes.
     Task,
+    /// An item of an [outbox](crate::outbox) could not be delivered or removed within the last ten minutes.
+    Delivery,
+    /// Within the last ten minutes, the cluster has had four fifths of the [keys](crate::Builder::remember_keys) that it
+    /// may remember.
+    Keys,
     /// The time is not confirmed, or a clock is wrong.
     Clock,
     /// A [scheduled backup](crate::Builder::backups) has failed or is overdue.
     Backup,
+    /// The files of the secret or the certificates have [changed](crate::Builder::from_env), and cannot be used.
+    Credentials,
     /// The node has no leader, or it leads and a voter does not answer.
     Quorum,
 }
 
 impl Problem {
     pub(crate) fn new(kind: ProblemKind, what: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { kind, what: what.into(), advice: advice.into() }
+        Self { kind, what: what.into(), advice: advice.into(), step: None }
+    }
+
+    /// Lets the operator skip `step`, and ends the advice with how.
+    pub(crate) fn skippable(self, step: impl fmt::Display) -> Self {
+        let advice = format!(
+            "{} run `quorate cluster skip {step}` and restart them, or start them with `QUORATE_SKIP={step}`",
+            self.advice
+        );
+        Self { advice, step: Some(step.to_string()), ..self }
     }
 }
 

@@ -253,6 +253,7 @@ impl<M: StateMachine> Replica<M> {
     /// Finishes the entry `id`.
     fn applied_entry(&mut self, id: LogId) {
         self.last = Some(id);
+        self.monitor.applied.notify_waiters();
         self.give_up_if_damaged();
         self.finish_rebuild(id.index);
         if !self.pieces.is_empty() && !self.takes_initial_state() {
@@ -481,6 +482,7 @@ impl<M: StateMachine> StateMachine for Replica<M> {
             self.monitor.origin.set(None);
         }
         self.publish(before.plus(1));
+        self.monitor.applied.notify_waiters();
         Ok(())
     }
 }

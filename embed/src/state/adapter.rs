@@ -9,12 +9,13 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use quorate_core::{Index, LogId};
+use quorate_core::{Index, LogId, StateError};
 use quorate_runtime_tokio::BoxFuture;
 
 use super::{
     Context, Replicate,
     disk::{Check, Settings},
+    keys::{KeyStore, Keys},
     sinks::Sinks,
 };
 use crate::{
@@ -92,6 +93,15 @@ pub trait Adapter<S: Replicate> {
     /// Undoes what a step has done before it panicked. Returns `false` if the state cannot do that.
     fn roll_back(_target: &mut Self::Target) -> Result<bool, Failure> {
         Ok(false)
+    }
+
+    /// Runs `work` on the idempotency keys, which are `in_memory` unless the state stores them. An error is fatal.
+    fn with_keys<T>(
+        _target: &mut Self::Target,
+        in_memory: &mut Keys,
+        work: impl FnOnce(&mut dyn KeyStore) -> Result<T, StateError>,
+    ) -> Result<T, String> {
+        work(in_memory).map_err(|error| error.to_string())
     }
 
     // For the replica's own entries. The defaults suit a state machine that has no versions and no clock.

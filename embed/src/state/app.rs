@@ -75,10 +75,11 @@ use crate::format::hash;
 /// blocks it. To go on without a corrected release:
 ///
 /// 1. Find the step. The node's error or status names it. If the process has ended twice, the log of the next start does.
-/// 2. Start the nodes with the environment variable exactly as the message gives it, such as `QUORATE_SKIP=1234` or
-///    `QUORATE_SKIP=1234.0`. That entry's commands, or that one step, then fail without running. A node skips only a step
-///    at which it has died or hung, and a running member that has applied it still prevails.
-/// 3. Remove the variable.
+/// 2. Run `quorate cluster skip` with the step exactly as the message gives it, such as `1234` or `1234.0`, and restart the
+///    nodes. If they do not run, start them once with the variable `QUORATE_SKIP=1234` instead.
+///
+/// That entry's commands, or that one step, then fail without running. A node skips only a step at which it has died or
+/// hung, and a running member that has applied it still prevails.
 ///
 /// # Upgrades
 ///

@@ -117,7 +117,7 @@ impl<S: Replicate> Context<S> {
     /// Like [`Context::end`], and completes the record.
     pub(crate) fn end_recorded(&mut self, is_kept: bool, record: &mut StepContext) {
         let changes = self.undo.iter().flatten();
-        let cancelled = changes.filter(|(id, command)| command.is_some() && id.number < record.scheduled);
+        let cancelled = changes.filter(|(id, command)| command.is_some() && id.serial() < record.scheduled);
         record.cancelled = cancelled.flat_map(|(id, _)| [id.due, id.number]).collect();
 
         self.end(is_kept);
@@ -193,7 +193,8 @@ impl<S: Replicate> Context<S> {
     /// It **never fires early**: at least `delay` has passed since the current command was proposed, as measured by the
     /// leaders' monotonic clocks. It is late by the time of a commit or two. Time also does not count if a new leader
     /// was not running then, as when the whole cluster was down. Such a crash loses up to 10 s more, so a cluster
-    /// that crashes more often than that can postpone a timer indefinitely.
+    /// that crashes more often than that can postpone a timer indefinitely. For a time of day, use
+    /// [`Context::schedule_at`].
     ///
     /// Timers fire in the order of their due times, before the commands that follow. If more than 1,000 are due at
     /// once, commands run in between. Pending timers are held in memory, and cost one log entry in 10 s while the
@@ -208,7 +209,29 @@ impl<S: Replicate> Context<S> {
         S::Command: Serialize + DeserializeOwned,
     {
         let id = self.timeline.reserve(self.index, delay);
-        match write_command(&command, &mut self.buffer) {
+        self.set_timer(id, &command)
+    }
+
+    /// Like [`Context::schedule`], but applies `command` once [`Context::now`] has reached `time`. So downtime counts: a
+    /// timer that was due during an outage, or since a backup was taken, fires as soon as there is a leader. One for a
+    /// time in the past fires in the next entry.
+    ///
+    /// It follows the nodes' wall clocks, so it fires early if most of them are ahead. For a lease or a timeout, which
+    /// must not end early, use `schedule`.
+    #[expect(clippy::needless_pass_by_value, reason = "as in `Node::propose`")]
+    pub fn schedule_at(&mut self, time: SystemTime, command: S::Command) -> TimerId
+    where
+        S::Command: Serialize + DeserializeOwned,
+    {
+        let id = self.timeline.reserve_at(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
+        self.set_timer(id, &command)
+    }
+
+    fn set_timer(&mut self, id: TimerId, command: &S::Command) -> TimerId
+    where
+        S::Command: Serialize + DeserializeOwned,
+    {
+        match write_command(command, &mut self.buffer) {
             Ok(()) => self.timeline.set(id, &self.buffer),
             Err(error) => self.failure = Some(format!("a scheduled command was dropped: {error}")),
         }

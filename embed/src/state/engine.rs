@@ -96,7 +96,7 @@ pub trait Engine: Sized + Send + 'static {
     /// result, which runs on another thread while further commands are applied. No other checkpoint or import begins
     /// until the result has run or been dropped.
     ///
-    /// `data` holds the position in the log, the client sessions, the members and the timers.
+    /// `data` holds the position in the log, the client sessions, the members, the timers and the idempotency keys.
     ///
     /// # Errors
     /// If the database fails.

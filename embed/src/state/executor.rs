@@ -104,7 +104,9 @@ impl Executor {
         let cx = Context::new(timeline, entry, seed, self.version);
         let sinks = self.sinks.get::<S>();
         let monitor = sinks.map(|it| &*it.monitor).filter(|it| it.failures.are_allowed.get());
-        let mut run = Run { entry, applied_at, steps: 0, state, cx, error: &mut self.error, sinks, monitor };
+        let error = &mut self.error;
+        let mut run =
+            Run { entry, applied_at, steps: 0, has_removed_keys: false, state, cx, error, sinks, monitor };
         if let Some(envelope) = envelope {
             run.cx.timeline.advance(entry, envelope);
         }

@@ -6,6 +6,8 @@
 //! | `replicate`, `adapter` | What all kinds of state have in common: for callers, and for this crate |
 //! | `memory`, `disk`, `plain` | The state machine and the adapter of each kind |
 //! | `executor`, `run` | Apply one log entry: its timers, and then its commands or migrations |
+//! | `once`, `keys` | Apply a command with an idempotency key, and remember the keys |
+//! | `outbox` | Holds the items that await their delivery |
 //! | `failures` | Keeps track of the steps that fail |
 //! | `rehearsal` | Tries a migration on a copy of the state |
 //! | `context`, `timeline`, `clock`, `timers` | The time, random numbers and timers that a command sees |
@@ -20,8 +22,11 @@ mod engine;
 pub(crate) mod events;
 mod executor;
 mod failures;
+pub(crate) mod keys;
 mod memory;
 mod monitor;
+mod once;
+mod outbox;
 mod plain;
 mod rehearsal;
 mod replicate;
@@ -43,6 +48,8 @@ pub use engine::{Damaged, Engine, Export, OnDisk};
 pub use events::{Events, Gap};
 pub use memory::Machine;
 pub(crate) use monitor::{Flag, Monitor};
+pub(crate) use once::MAX_REPLY_BYTES;
+pub use outbox::{Outbox, Pending};
 pub use plain::Plain;
 pub use replicate::{Replicate, Typed};
 pub use service::Service;

@@ -37,6 +37,8 @@ pub(crate) struct Monitor {
     fault: OnceLock<Stopped>,
     /// Notified after a fault that the apply thread may not have seen.
     pub(crate) must_stop: Notify,
+    /// Notified after each entry and each snapshot.
+    pub(crate) applied: Notify,
     pub(crate) stopwatch: Stopwatch,
     pub(crate) failures: Failures,
     pub(crate) problems: Arc<Problems>,

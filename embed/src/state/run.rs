@@ -15,7 +15,7 @@ use crate::{
     confirm::Step,
     env::replay_note::Place,
     error::ROLL_BACK,
-    format::{CodecError, codec},
+    format::{CodecError, codec, keyed},
     problem::{Panic, Problem, ProblemKind, catch},
 };
 
@@ -29,6 +29,8 @@ pub(super) struct Run<'a, S: Typed> {
     pub(super) applied_at: Index,
     /// The number of steps so far.
     pub(super) steps: u32,
+    /// Whether the entry has removed expired idempotency keys.
+    pub(super) has_removed_keys: bool,
     pub(super) state: &'a mut Target<S>,
     pub(super) cx: Context<S>,
     /// Why the replica must stop. No step runs once it is set.
@@ -69,6 +71,14 @@ impl<'a, S: Typed> Run<'a, S> {
 
     /// Applies one command, and appends its reply to `out`, if given.
     pub(super) fn command(&mut self, command: &[u8], out: Option<&mut Vec<u8>>) {
+        match keyed::Header::open(command) {
+            Some((header, command)) => self.command_once(header, command, out),
+            None => self.run_command(command, out),
+        }
+    }
+
+    /// Like [`Run::command`], for a command without a key.
+    pub(super) fn run_command(&mut self, command: &[u8], out: Option<&mut Vec<u8>>) {
         let reply = match self.step(command, Kind::Command) {
             Outcome::Ran(reply) => reply,
             Outcome::Failed(step) => {

@@ -1,12 +1,13 @@
 //! The leader's part of the clock: it stamps entries, and knows when the next one is needed.
 
 use std::{
+    mem,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use bytes::Bytes;
-use quorate_core::sessions::Command;
+use quorate_core::{Term, sessions::Command};
 use tokio::{sync::Notify, time::Instant};
 
 use super::{clock::Clock, timeline::Timeline};
@@ -33,6 +34,8 @@ struct State {
     reset_at: Option<Instant>,
     /// `None` if no timer is pending.
     next_tick: Option<Instant>,
+    has_calendar_timers: bool,
+    pending_timers: usize,
     /// The number of applied ticks that fired no timer.
     idle_ticks: u64,
 }
@@ -40,8 +43,15 @@ struct State {
 impl Default for Stopwatch {
     fn default() -> Self {
         let origin = Instant::now();
-        let state =
-            State { seen: Clock::NEW, seen_at: origin, reset_at: None, next_tick: None, idle_ticks: 0 };
+        let state = State {
+            seen: Clock::NEW,
+            seen_at: origin,
+            reset_at: None,
+            next_tick: None,
+            has_calendar_timers: false,
+            pending_timers: 0,
+            idle_ticks: 0,
+        };
         Self { origin, state: Mutex::new(state), earlier: Notify::new() }
     }
 }
@@ -58,9 +68,15 @@ impl Stopwatch {
             state.seen_at = Instant::now();
         }
         state.idle_ticks += u64::from(is_idle_tick);
+        state.pending_timers = timeline.pending_timers();
+
         let before = state.next_tick;
+        let had_calendar_timers =
+            mem::replace(&mut state.has_calendar_timers, timeline.has_calendar_timers());
         state.next_tick = timeline.until_due().map(|wait| state.seen_at + wait.min(TICK_INTERVAL));
-        if state.next_tick.is_some_and(|next| before.is_none_or(|before| next < before)) {
+
+        let is_earlier = state.next_tick.is_some_and(|next| before.is_none_or(|before| next < before));
+        if is_earlier || (state.has_calendar_timers && !had_calendar_timers) {
             self.earlier.notify_one();
         }
     }
@@ -90,9 +106,20 @@ impl Stopwatch {
         Duration::from_micros(state.seen.now()) + state.seen_at.elapsed()
     }
 
-    /// Returns when the leader must append a tick, if no command comes first.
-    pub(crate) fn next_tick(&self) -> Option<Instant> {
-        self.lock().next_tick
+    /// Returns when the leader of `term` must append a tick, if no command comes first.
+    pub(crate) fn next_tick(&self, term: Term) -> Option<Instant> {
+        let state = self.lock();
+
+        // The last stamp may be from before an outage, so any calendar timer may be due.
+        if state.has_calendar_timers && state.seen.term != term.0 {
+            Some(state.seen_at)
+        } else {
+            state.next_tick
+        }
+    }
+
+    pub(crate) fn pending_timers(&self) -> usize {
+        self.lock().pending_timers
     }
 
     pub(crate) fn idle_ticks(&self) -> u64 {

@@ -1,8 +1,9 @@
-//! The replicated state behind a [`Context`](super::Context): the clock and the timers.
+//! The replicated state behind a [`Context`](super::Context): the clock and the timers. It also holds the idempotency
+//! keys, unless the state is in tables.
 //!
 //! In a snapshot it is [`TIMELINE`], a [`Header`], and for each timer its due time and number as 8 little-endian bytes
-//! each, and its command. The header and each command are preceded by their length in the same form. A timeline that
-//! was never used takes no bytes.
+//! each, and its command. Each key follows, with its command's hash and its expiry in the same form, and its reply. The
+//! header, each command and each reply are preceded by their length. A timeline that was never used takes no bytes.
 
 use std::{
     io::{self, BufRead, Read, Write},
@@ -15,16 +16,20 @@ use quorate_core::{Index, LogId};
 
 use super::{
     clock::Clock,
-    timers::{TimerId, Timers},
+    keys::{KeyStore as _, Keys, Remembered},
+    timers::{CALENDAR, TimerId, Timers},
 };
-use crate::format::{envelope::Envelope, markers::TIMELINE};
+use crate::format::{envelope::Envelope, keyed::KeyId, markers::TIMELINE};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Timeline {
     clock: Clock,
-    timers: Timers,
+    /// The timers that run on the elapsed time, and those that run on the calendar.
+    delays: Timers,
+    dates: Timers,
     /// How many timers have ever been scheduled.
     scheduled: u64,
+    pub(super) keys: Keys,
 }
 
 #[derive(prost::Message)]
@@ -35,10 +40,13 @@ struct Header {
     scheduled: u64,
     #[prost(uint64, tag = "3")]
     pending: u64,
+    #[prost(uint64, tag = "4")]
+    keys: u64,
 }
 
 impl Timeline {
-    pub(crate) const NEW: Self = Self { clock: Clock::NEW, timers: Timers::NONE, scheduled: 0 };
+    pub(crate) const NEW: Self =
+        Self { clock: Clock::NEW, delays: Timers::NONE, dates: Timers::NONE, scheduled: 0, keys: Keys::NONE };
 
     pub(crate) fn advance(&mut self, entry: LogId, envelope: Envelope) {
         self.clock.advance(entry, envelope);
@@ -63,8 +71,14 @@ impl Timeline {
             // The entry has no stamp, so it may be much later than the clock says.
             self.clock.pause();
         }
-        let delay = u64::try_from(delay.as_nanos().div_ceil(1000)).unwrap_or(u64::MAX);
-        let id = TimerId { due: self.clock.elapsed.saturating_add(delay), number: self.scheduled };
+        let id = TimerId { due: self.clock.elapsed.saturating_add(micros(delay)), number: self.scheduled };
+        self.scheduled += 1;
+        id
+    }
+
+    /// Like [`Timeline::reserve`], for a time since the Unix epoch.
+    pub(super) fn reserve_at(&mut self, time: Duration) -> TimerId {
+        let id = TimerId { due: micros(time), number: self.scheduled | CALENDAR };
         self.scheduled += 1;
         id
     }
@@ -80,53 +94,89 @@ impl Timeline {
     }
 
     pub(super) fn set(&mut self, id: TimerId, command: &[u8]) {
-        self.timers.insert(id, command.into());
+        self.timers_like(id).insert(id, command.into());
     }
 
     pub(crate) fn cancel(&mut self, id: TimerId) -> Option<Arc<[u8]>> {
-        self.timers.remove(id)
+        self.timers_like(id).remove(id)
+    }
+
+    const fn timers_like(&mut self, id: TimerId) -> &mut Timers {
+        if id.is_calendar() { &mut self.dates } else { &mut self.delays }
+    }
+
+    fn timers(&self) -> impl Iterator<Item = (TimerId, &[u8])> {
+        self.delays.iter().chain(self.dates.iter())
     }
 
     /// Returns the commands of all pending timers.
     pub(super) fn commands(&self) -> impl Iterator<Item = &[u8]> {
-        self.timers.iter().map(|(_, command)| command)
+        self.timers().map(|(_, command)| command)
     }
 
-    /// Returns the first `limit` timers that are due.
+    /// Returns the first `limit` timers that are due, the most overdue first.
     pub(crate) fn due(&self, limit: usize) -> Vec<TimerId> {
-        let ids = self.timers.iter().map(|(id, _)| id);
-        ids.take_while(|id| id.due <= self.clock.elapsed).take(limit).collect()
+        let mut due = Vec::new();
+        for timers in [&self.delays, &self.dates] {
+            let ids = timers.iter().map(|(id, _)| id);
+            due.extend(ids.take_while(|id| remaining(*id, self.clock) <= 0).take(limit));
+        }
+
+        due.sort_by_key(|id| (remaining(*id, self.clock), id.serial()));
+        due.truncate(limit);
+        due
     }
 
     /// Returns whether the entry with this envelope would fire a timer.
     pub(crate) fn would_fire(&self, entry: LogId, envelope: Envelope) -> bool {
         let mut clock = self.clock;
         clock.advance(entry, envelope);
-        self.timers.first().is_some_and(|first| first.due <= clock.elapsed)
+        self.until_first(clock).is_some_and(|remaining| remaining <= 0)
     }
 
     /// Returns the time from the last stamp until the first timer is due.
     pub(super) fn until_due(&self) -> Option<Duration> {
-        self.timers.first().map(|first| Duration::from_micros(first.due.saturating_sub(self.clock.elapsed)))
+        self.until_first(self.clock).map(|remaining| Duration::from_micros(remaining.try_into().unwrap_or(0)))
     }
 
-    /// Returns 0 if there are no timers. The clock depends on the log alone, so it cannot diverge.
-    pub(crate) const fn hash(&self) -> u64 {
-        self.timers.hash()
+    fn until_first(&self, clock: Clock) -> Option<i128> {
+        [self.delays.first(), self.dates.first()].into_iter().flatten().map(|id| remaining(id, clock)).min()
+    }
+
+    pub(super) fn pending_timers(&self) -> usize {
+        self.delays.iter().len() + self.dates.iter().len()
+    }
+
+    pub(super) fn has_calendar_timers(&self) -> bool {
+        self.dates.first().is_some()
+    }
+
+    /// Returns 0 if there are no timers and no keys. The clock depends on the log alone, so it cannot diverge.
+    pub(crate) fn hash(&self) -> u64 {
+        self.delays.hash().wrapping_add(self.dates.hash()).wrapping_add(self.keys.hash())
     }
 
     pub(crate) fn write(&self, out: &mut impl Write) -> io::Result<()> {
-        if self.clock == Clock::NEW && self.scheduled == 0 {
+        let keys = self.keys.count();
+        if self.clock == Clock::NEW && self.scheduled == 0 && keys == 0 {
             return Ok(());
         }
-        let header =
-            Header { clock: self.clock, scheduled: self.scheduled, pending: self.timers.iter().len() as u64 };
+
+        let pending = self.pending_timers() as u64;
+        let header = Header { clock: self.clock, scheduled: self.scheduled, pending, keys };
         out.write_all(&[TIMELINE])?;
         write_bytes(&header.encode_to_vec(), out)?;
-        for (id, command) in self.timers.iter() {
+
+        for (id, command) in self.timers() {
             out.write_all(&id.due.to_le_bytes())?;
             out.write_all(&id.number.to_le_bytes())?;
             write_bytes(command, out)?;
+        }
+        for (key, remembered) in self.keys.iter() {
+            out.write_all(key)?;
+            out.write_all(&remembered.command_hash.to_le_bytes())?;
+            out.write_all(&remembered.expiry.to_le_bytes())?;
+            write_bytes(&remembered.reply, out)?;
         }
         Ok(())
     }
@@ -136,15 +186,37 @@ impl Timeline {
             return Ok(Self::NEW);
         }
         input.consume(1);
+
         let mut buffer = Vec::new();
-        let Header { clock, scheduled, pending } = Header::decode(read_bytes(input, &mut buffer)?)?;
-        let mut timeline = Self { clock, timers: Timers::NONE, scheduled };
+        let Header { clock, scheduled, pending, keys } = Header::decode(read_bytes(input, &mut buffer)?)?;
+        let mut timeline = Self { clock, scheduled, ..Self::NEW };
+
         for _ in 0..pending {
             let id = TimerId { due: read_number(input)?, number: read_number(input)? };
             timeline.set(id, read_bytes(input, &mut buffer)?);
         }
+        for _ in 0..keys {
+            let mut key = KeyId::default();
+            input.read_exact(&mut key)?;
+            let remembered = Remembered {
+                command_hash: read_number(input)?,
+                expiry: read_number(input)?,
+                reply: read_bytes(input, &mut buffer)?.into(),
+            };
+            timeline.keys.add(key, remembered);
+        }
         Ok(timeline)
     }
+}
+
+/// Rounds up, so that no timer fires early.
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos().div_ceil(1000)).unwrap_or(u64::MAX)
+}
+
+/// Returns the µs until a timer is due, which are negative if it is overdue.
+fn remaining(id: TimerId, clock: Clock) -> i128 {
+    i128::from(id.due) - i128::from(if id.is_calendar() { clock.now() } else { clock.elapsed })
 }
 
 fn write_bytes(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
@@ -195,6 +267,23 @@ mod tests {
         let expected =
             b"\xf9\x10\0\0\0\0\0\0\0\x0a\x0a\x08\x01\x10\x02\x18\x03\x20\x04\x28\x05\x10\x01\x18\x01\
             \x09\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0ab";
+        assert_eq!(bytes, expected);
+        assert_eq!(Timeline::read(&mut &bytes[..]).unwrap(), timeline);
+        assert!((1..bytes.len()).all(|length| Timeline::read(&mut &bytes[..length]).is_err()));
+    }
+
+    #[test]
+    fn the_encoding_of_calendar_timers_and_keys_is_stable() {
+        let mut timeline = Timeline::NEW;
+        let id = timeline.reserve_at(Duration::from_micros(9));
+        timeline.set(id, b"a");
+        timeline.keys.add([b'k'; 16], Remembered { command_hash: 1, expiry: 2, reply: b"r"[..].into() });
+
+        let mut bytes = Vec::new();
+        timeline.write(&mut bytes).unwrap();
+        let expected = b"\xf9\x08\0\0\0\0\0\0\0\x0a\0\x10\x01\x18\x01\x20\x01\
+            \x09\0\0\0\0\0\0\0\0\0\0\0\0\0\x10\0\x01\0\0\0\0\0\0\0a\
+            kkkkkkkkkkkkkkkk\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0r";
         assert_eq!(bytes, expected);
         assert_eq!(Timeline::read(&mut &bytes[..]).unwrap(), timeline);
         assert!((1..bytes.len()).all(|length| Timeline::read(&mut &bytes[..length]).is_err()));

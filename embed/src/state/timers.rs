@@ -7,16 +7,29 @@ use serde::{Deserialize, Serialize};
 use crate::format::hash::scramble;
 
 /// Identifies a timer, from [`Context::schedule`](super::Context::schedule). Keep it in the state to
-/// [cancel](super::Context::cancel) the timer later. Ids are never reused, and sort in the order of firing.
+/// [cancel](super::Context::cancel) the timer later. Ids are never reused. Those from `schedule` sort in the order of
+/// firing, and so do those from [`schedule_at`](super::Context::schedule_at).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct TimerId {
-    /// The clock's elapsed time at which it fires.
+    /// When it fires: the clock's elapsed time, or for a calendar timer the time since the Unix epoch.
     pub(super) due: u64,
-    /// How many timers were scheduled before it.
+    /// How many timers were scheduled before it, plus [`CALENDAR`] for a calendar timer.
     pub(super) number: u64,
 }
 
+/// Marks the number of a calendar timer. No count of timers gets this high, and JavaScript can still read it.
+pub(super) const CALENDAR: u64 = 1 << 52;
+
 impl TimerId {
+    pub(super) const fn is_calendar(self) -> bool {
+        self.number & CALENDAR != 0
+    }
+
+    /// Returns how many timers were scheduled before it.
+    pub(super) const fn serial(self) -> u64 {
+        self.number & !CALENDAR
+    }
+
     const fn hash(self) -> u64 {
         scramble(self.due ^ scramble(self.number))
     }

@@ -8,6 +8,7 @@ use super::{
     AnyTable, View,
     index::{is_index, readable_name},
     merge::Direction,
+    remembered,
     scan::RawScan,
     table::Schema,
     view::misfit,
@@ -80,7 +81,7 @@ fn in_force(view: &View) -> Option<Declared> {
 /// A table that a release has renamed would read as empty.
 fn check_none_omitted(view: &View) -> Result<(), StateError> {
     let Some(declared) = in_force(view) else { return Ok(()) };
-    let mut stored = view.summary.names_from(&[]).filter(|name| !is_index(name));
+    let mut stored = view.summary.names_from(&[]).filter(|name| !is_index(name) && !remembered::is_own(name));
 
     match stored.find(|name| !declared.schemas().any(|table| table.prefix() == ***name)) {
         Some(name) => Err(misfit(format_args!(

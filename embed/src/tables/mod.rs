@@ -121,6 +121,7 @@
 // | `row`, `catalog` | Check the types of a row, and of a table |
 // | `declared`, `recent` | Check a release at its start |
 // | `growth` | Tells which commands a full disk refuses |
+// | `remembered`, `outbox` | Hold the idempotency keys, and the items of an outbox |
 // | `rows`, `pace`, `export` | The engine, its back pressure, and its snapshots |
 // | `store` | The file |
 mod catalog;
@@ -132,8 +133,10 @@ mod index;
 mod key;
 mod layer;
 mod merge;
+pub(crate) mod outbox;
 mod pace;
 mod recent;
+mod remembered;
 mod row;
 mod rows;
 mod scan;

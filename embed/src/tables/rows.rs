@@ -21,6 +21,7 @@ use crate::{
     state::{
         Context, Engine, Export, Flag,
         disk::{Check, Managed, Rejected, Settings, Upkeep, Usage},
+        keys::KeyStore,
     },
 };
 
@@ -278,6 +279,10 @@ impl<S: TableService> Managed for Rows<S> {
     fn begin_step(&mut self, command: &[u8], is_timer: bool) {
         command.clone_into(&mut self.command);
         self.is_timer = is_timer;
+    }
+
+    fn keys(&mut self) -> &mut dyn KeyStore {
+        &mut self.tx
     }
 
     fn is_tidy(&self) -> bool {

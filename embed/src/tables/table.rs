@@ -76,7 +76,8 @@ impl<K, V> sealed::HasSchema for Table<K, V> {
     }
 }
 
-mod sealed {
+pub(super) mod sealed {
+    #[allow(unreachable_pub, reason = "`AnyTable` needs it, but it is not exported")]
     pub trait HasSchema {
         fn schema(&self) -> &super::Schema;
     }

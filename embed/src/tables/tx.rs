@@ -55,6 +55,9 @@ pub struct Tx {
     /// How many of its calls have begun to write and have not returned.
     open_writes: usize,
 
+    /// No idempotency key expires before this second, so that most entries need not look for one.
+    pub(super) first_expiry: u64,
+
     /// Reused for encoding values.
     buffer: Vec<u8>,
     hasher: RowHasher,

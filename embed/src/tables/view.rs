@@ -18,7 +18,7 @@ use super::{
     key::{self, encoding::Encode},
     layer::{Layer, Raw},
     merge::Source,
-    row,
+    remembered, row,
     scan::RawScan,
     store::{self, Stored},
     table::Schema,
@@ -305,6 +305,9 @@ impl fmt::Debug for View {
         let mut map = f.debug_map();
         let mut rows = RawScan::of_all(self);
         while let Some((key, row)) = self.check(rows.next()).flatten() {
+            if remembered::is_own(key) {
+                continue;
+            }
             let value = row::encoded_value(row).get(1..).unwrap_or_default();
             let name = printable(self.summary.describe_row(key));
             map.entry(&format_args!("{name}"), &format_args!("{}", value.escape_ascii()));

@@ -242,3 +242,23 @@ async fn a_timer_is_not_lost_to_a_full_disk_and_a_removed_node_ends_the_alarm() 
     node.remove_member(cluster.node(2).id()).await.unwrap();
     until(async || node.propose(Command::Add(8)).await.is_ok()).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_repeat_gets_its_reply_while_new_keys_are_refused() {
+    let disks = Disks::new();
+    let measured = disks.clone();
+    let start = move |builder, position| measured.attach(builder, position).start(InMemory::default());
+    let cluster = Cluster::start_with(3, start).await.unwrap();
+    let node = cluster.node(0);
+    node.propose_once("before", Command::Add(1)).await.unwrap();
+
+    disks.set(1, 100);
+    until(async || is_refusing(node).await).await;
+    node.propose_once("before", Command::Add(1)).await.unwrap();
+    assert!(matches!(node.propose_once("during", Command::Add(2)).await, Err(Error::NoSpace)));
+
+    disks.set(1, PLENTY);
+    until(async || !is_refusing(node).await).await;
+    node.propose_once("during", Command::Add(2)).await.unwrap();
+    assert_eq!(node.read(|state| state.0.clone()).await.unwrap(), [1, 2]);
+}

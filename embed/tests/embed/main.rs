@@ -1,9 +1,11 @@
 //! Integration tests of the `quorate` crate.
 #![cfg(feature = "testing")]
 
+mod admin;
 mod app;
 mod backup;
 mod bank;
+mod calendar;
 mod cluster;
 mod context;
 mod diary;
@@ -14,11 +16,14 @@ mod health;
 mod identity;
 mod large_state;
 mod leader;
+mod once;
+mod outbox;
 mod panics;
 mod process;
 mod propose;
 mod release_checks;
 mod released;
+mod scheduler;
 mod seats;
 mod shapes;
 mod signatures;

@@ -9,6 +9,10 @@ use tokio::{
 
 use crate::support::{Site, until, within};
 
+pub(crate) fn example(name: &str) -> PathBuf {
+    env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join(name)
+}
+
 pub(crate) struct Process {
     pub(crate) child: Child,
     output: Lines<BufReader<ChildStdout>>,
@@ -17,9 +21,8 @@ pub(crate) struct Process {
 
 impl Process {
     /// Returns the command for node `node`, which lists the first three addresses as its peers.
-    pub(crate) fn command(example: &str, site: &Site, node: usize, secret: &str) -> Command {
-        let program = env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join(example);
-        let mut command = Command::new(program);
+    pub(crate) fn command(name: &str, site: &Site, node: usize, secret: &str) -> Command {
+        let mut command = Command::new(example(name));
         command
             .env("DATA", site.dir(node))
             .env("ADDRESS", &site.addresses[node])

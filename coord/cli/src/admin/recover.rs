@@ -1,7 +1,7 @@
 //! `quorate recover --force-single`: recovery after a permanent loss of quorum.
 
 use std::{
-    io::{self, BufRead as _, IsTerminal as _, Write as _},
+    io::{self, Write as _},
     path::{Path, PathBuf},
 };
 
@@ -74,7 +74,7 @@ pub(crate) fn run(args: &Args) -> Result {
         write(&format!("{REVISIONS}\n"))?;
     }
     if !yes {
-        confirm()?;
+        quorate::admin::confirm().map_err(Failure::new)?;
     }
     let forced = recovery.force_single_with(|forced| Command::Recovered(record(forced)).encode().to_vec());
     let forced = forced.map_err(|error| match error {
@@ -97,20 +97,6 @@ fn record(forced: &Forced) -> ForcedRecovery {
         learners: ids(membership_before.learners()),
         last_term: last_before.term.0,
         last_index: last_before.index.0,
-    }
-}
-
-fn confirm() -> Result {
-    if !io::stdin().is_terminal() {
-        return Err(Failure::new("nothing was changed: stdin is not a terminal; confirm with --yes"));
-    }
-    write("Type \"yes\" to continue: ")?;
-    let mut answer = String::new();
-    let _read = io::stdin().lock().read_line(&mut answer);
-    if answer.trim() == "yes" {
-        Ok(())
-    } else {
-        Err(Failure::new("nothing was changed: the answer was not yes"))
     }
 }
 

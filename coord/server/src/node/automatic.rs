@@ -1,26 +1,19 @@
 //! Starts a node that forms, joins or rejoins its cluster by itself, through the `quorate` library.
 
 use std::{
-    env,
     sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
-use quorate::{Credentials, Secret, cluster::Member};
-use quorate_coord_api::support::input;
+use quorate::{Credentials, cluster::Member, settings::Trust};
 use quorate_coord_machine::Machine;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
 
-use super::{
-    Context as _, Extras, Result, Settings,
-    certificates::Reload,
-    settings::{Certificates, SECRET_VARIABLE, Trust},
-    values,
-};
-use crate::{Cluster, guard::lock, text_file};
+use super::{Error, Extras, Result, Settings, certificates::Reload};
+use crate::{Cluster, guard::lock};
 
 /// How long an abandoned start may take to release the peer port and the directory.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -123,20 +116,5 @@ impl<'a> Automatic<'a> {
 }
 
 fn load(trust: &Trust) -> Result<Credentials> {
-    let (source, text) = match trust {
-        Trust::Certificates(Certificates { ca, cert, key }) => {
-            return Credentials::load(cert, key, ca).context("peer certificates");
-        }
-        Trust::SecretFile(path) => {
-            let text = text_file::read(path).context(format_args!("can't read {}", path.display()))?;
-            (path.display().to_string(), text)
-        }
-        Trust::SecretVariable => (
-            SECRET_VARIABLE.to_owned(),
-            env::var_os(SECRET_VARIABLE).unwrap_or_default().to_string_lossy().into_owned(),
-        ),
-    };
-    let secrets: Vec<Secret> =
-        input::items(values::unquote(&text)).map(str::parse).collect::<Result<_, _>>().context(&source)?;
-    Credentials::from_secrets(&secrets).context(source)
+    trust.load().map_err(Error::new)
 }

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
+use quorate::settings::Trust;
 use quorate_transport_quic::pki::read_pem;
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
@@ -16,10 +17,7 @@ use tokio::{
 };
 use tracing::{error, info, warn};
 
-use super::{
-    Context as _, Result, Settings,
-    settings::{Certificates, Trust},
-};
+use super::{Context as _, Result, Settings};
 use crate::{
     Tls, TlsFiles,
     expiry::{self, Expiries, Purpose},
@@ -52,7 +50,7 @@ impl Renewals {
     /// does not end the process.
     pub(super) fn watch(settings: &Settings) -> Result<Self> {
         let peers = match settings.trust() {
-            Some(Trust::Certificates(Certificates { ca, cert, key })) => {
+            Some(Trust::Certificates { ca, cert, key }) => {
                 Some(Files::new(&key, [(Purpose::Peer, &cert), (Purpose::PeerCa, &ca)]))
             }
             Some(Trust::SecretFile(path)) => Some(Files::new(&path, [])),

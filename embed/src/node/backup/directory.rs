@@ -24,6 +24,11 @@ pub(super) fn create(dir: &Path) -> Result<()> {
     created.map_err(|error| failed("can't create the backup directory", dir, error))
 }
 
+/// Some file systems do not allow colons.
+pub(super) fn time_in_name(time: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(time).to_string().replace(':', ".")
+}
+
 /// One node's backups in a directory that may hold other files. Each is named `STEM-TIME.backup`.
 #[derive(Debug, Clone)]
 pub(super) struct Files {
@@ -52,9 +57,7 @@ impl Files {
     }
 
     fn name(&self, time: SystemTime) -> String {
-        let time = humantime::format_rfc3339_seconds(time).to_string();
-        // Some file systems do not allow colons.
-        format!("{}-{}.backup", self.stem, time.replace(':', "."))
+        format!("{}-{}.backup", self.stem, time_in_name(time))
     }
 
     /// Returns the times of the backups up to `now`, oldest first. Later ones come from a wrong clock, and

@@ -1,14 +1,15 @@
-//! The backups that a node writes unasked: before a switch, and of a state that it gives up.
+//! The backups that a node names itself: before a switch, of a state that it gives up, and for `quorate cluster`.
 
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::SystemTime,
 };
 
 use quorate_transport_quic::ClusterId;
 use tracing::{info, warn};
 
-use super::room::LeavingRoom;
+use super::{directory::time_in_name, room::LeavingRoom};
 use crate::{
     env::backup_file::{self, Source},
     error::{Error, Result},
@@ -19,6 +20,7 @@ const BEFORE_SWITCH: &str = "before-version-";
 /// Before the gate, a backup has a format that the previous release of this crate can read.
 const BEFORE_GATE: &str = "before-upgrade-to-version-";
 const DIVERGED: &str = "diverged-at-";
+const REQUESTED: &str = "requested-";
 const EXTENSION: &str = ".backup";
 
 /// A backup's name. It replaces the earlier ones with the same prefix.
@@ -57,11 +59,38 @@ impl NodeShared {
         }
     }
 
+    /// Writes a backup that nothing ever deletes: to the directory of the scheduled ones, or else to the node's own.
+    pub(in crate::node) async fn back_up_on_request(&self, source: Source) -> Result<PathBuf> {
+        let dir = self.backup_dir.clone().or_else(|| self.dir.clone());
+        let dir = dir.ok_or_else(|| Error::Backup("this node has no directory".into()))?;
+        let running = self.requested_backup.clone().try_lock_owned();
+        let running =
+            running.map_err(|_| Error::Backup("this node is still writing another backup".into()))?;
+
+        let prefix = format!("{REQUESTED}{}-{}-", ClusterId(self.cluster), self.raft.id());
+        let kind = if source == Source::Own { "unconfirmed-" } else { "" };
+        let time = time_in_name(SystemTime::now());
+        let (header, state) = backup_file::freeze(&self.raft, self.cluster, source).await?;
+
+        // The job outlives a caller that has left.
+        backup_file::blocking(move || {
+            let _running = running;
+            remove_all(&dir, &prefix, is_partial);
+
+            let file = dir.join(format!("{prefix}{kind}{time}{EXTENSION}"));
+            let file = std::path::absolute(&file).unwrap_or(file);
+            backup_file::write_verified(&file, &header, &LeavingRoom::in_dir(&dir, state))?
+                .publish_new(&file)?;
+            Ok(file)
+        })
+        .await
+    }
+
     /// Removes what an earlier run has left unfinished.
     pub(in crate::node) async fn remove_partial_backups(&self) {
         let Some(dir) = self.dir.clone() else { return };
         let _remain = backup_file::blocking(move || {
-            for prefix in [BEFORE_SWITCH, BEFORE_GATE, DIVERGED] {
+            for prefix in [BEFORE_SWITCH, BEFORE_GATE, DIVERGED, REQUESTED] {
                 remove_all(&dir, prefix, is_partial);
             }
             Ok(())

@@ -19,6 +19,7 @@ use crate::{
     state::{
         Context, Engine, OnDisk, Replicate, Typed,
         adapter::{Adapter, Failure, Kind, Reading, SinksRef, Switch, Verdict},
+        keys::{KeyStore, Keys},
         rehearsal,
         replicate::Sealed,
     },
@@ -113,6 +114,16 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
 
     fn roll_back(opened: &mut Opened<E>) -> Result<bool, Failure> {
         opened.engine.roll_back().map_err(|error| step_failure(&opened.dir, &error))
+    }
+
+    fn with_keys<T>(
+        opened: &mut Opened<E>,
+        in_memory: &mut Keys,
+        work: impl FnOnce(&mut dyn KeyStore) -> Result<T, StateError>,
+    ) -> Result<T, String> {
+        let keys =
+            opened.engine.managed_mut().map_or(in_memory as &mut dyn KeyStore, |managed| managed.keys());
+        work(keys).map_err(|error| opened.dir.fail(&error).to_string())
     }
 
     fn inspect(opened: &Opened<E>, look: impl FnOnce(&E::View, Option<u64>)) -> Result<(), String> {

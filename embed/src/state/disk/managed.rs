@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use quorate_core::StateError;
 
-use crate::state::Flag;
+use crate::state::{Flag, keys::KeyStore};
 
 /// An engine that implements this can also be replaced while it is damaged, so its node need not stop.
 pub trait Managed {
@@ -19,6 +19,9 @@ pub trait Managed {
 
     /// Announces the encoded command that [`apply`](crate::engine::Engine::apply) gets next.
     fn begin_step(&mut self, command: &[u8], is_timer: bool);
+
+    /// Returns the idempotency keys.
+    fn keys(&mut self) -> &mut dyn KeyStore;
 
     /// See [`StateMachine::is_tidy`](quorate_core::StateMachine::is_tidy).
     fn is_tidy(&self) -> bool;

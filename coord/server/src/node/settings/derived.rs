@@ -11,15 +11,14 @@ use quorate_coord_machine::Machine;
 use quorate_core::{Config, NodeId};
 use quorate_runtime_tokio::{Builder, SnapshotLimits, SnapshotPolicy};
 
+use quorate::settings::{SECRET_VARIABLE, Trust};
+
 use super::Settings;
 use crate::{
     Hosts, Limits, QUOTA_BYTES, TlsFiles,
     node::{Address, Context as _, Error, ListenUrl, Result, listen, protocols, recording, values},
     upkeep::{AutoCompaction, COMPARE_EVERY},
 };
-
-/// The variable that holds the cluster's secret. It is not a flag, because other local users can see those.
-pub const SECRET_VARIABLE: &str = "QUORATE_SECRET";
 
 /// Where a node with an id listens for peers by default.
 pub const DEFAULT_PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 2380);
@@ -45,21 +44,18 @@ pub struct Member {
     pub client: Option<String>,
 }
 
-/// The source of a node's peer credentials.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::node) enum Trust {
-    /// [`SECRET_VARIABLE`].
-    SecretVariable,
-    SecretFile(PathBuf),
-    Certificates(Certificates),
-}
-
 /// The files of a peer certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::node) struct Certificates {
     pub(in crate::node) ca: PathBuf,
     pub(in crate::node) cert: PathBuf,
     pub(in crate::node) key: PathBuf,
+}
+
+impl Certificates {
+    fn into_trust(self) -> Trust {
+        Trust::Certificates { ca: self.ca, cert: self.cert, key: self.key }
+    }
 }
 
 impl Settings {
@@ -261,14 +257,14 @@ impl Settings {
     pub(in crate::node) fn trust(&self) -> Option<Trust> {
         match self.advertise {
             Some(_) => self.trusted().pop().map(|(_, trust)| trust),
-            None => self.certificates().map(Trust::Certificates),
+            None => self.certificates().map(Certificates::into_trust),
         }
     }
 
     /// Returns the sources of peer credentials that were given, with their names.
     fn trusted(&self) -> Vec<(&'static str, Trust)> {
         let sources = [
-            self.certificates().map(|files| ("peer certificates", Trust::Certificates(files))),
+            self.certificates().map(|files| ("peer certificates", files.into_trust())),
             self.secret_file.clone().map(|path| ("--secret-file", Trust::SecretFile(path))),
             self.launch.has_secret_variable.then_some((SECRET_VARIABLE, Trust::SecretVariable)),
         ];

@@ -26,8 +26,9 @@ use crate::TlsPolicy;
 use declare::{dir, input_file, list, one, settings, switch};
 
 pub use declare::{Kind, Setting};
-pub(super) use derived::{Certificates, Trust};
-pub use derived::{DEFAULT_PEER, MAX_THREADS, Member, SECRET_VARIABLE};
+pub(super) use derived::Certificates;
+pub use derived::{DEFAULT_PEER, MAX_THREADS, Member};
+pub use quorate::settings::SECRET_VARIABLE;
 pub use sources::Sources;
 
 /// The format of log lines.

@@ -2,6 +2,8 @@ use std::{fmt::Write as _, fs, num::NonZeroU64, path::Path};
 
 use quorate_runtime_tokio::{SnapshotLimits, SnapshotPolicy};
 
+use quorate::settings::Trust;
+
 use super::*;
 use crate::{
     Limits, MESSAGE_QUOTA_BYTES, QUOTA_BYTES, SERVICE_PREFIX, TOKEN_LIFETIME, WATCH_PROGRESS,

@@ -1,7 +1,5 @@
 //! Addresses, URLs and lists of them.
 
-use std::net::SocketAddr;
-
 use quorate_coord_api::support::{endpoint::Parts, input};
 use quorate_transport_quic::PeerAddress;
 
@@ -85,23 +83,6 @@ pub fn peer(text: &str) -> Result<String, String> {
 pub(in crate::node) fn host_and_port(text: &str) -> Result<String, String> {
     peer(text)
         .map_err(|_| "expected IP:PORT, [IPv6]:PORT or NAME:PORT, with a port from 1 to 65535".to_owned())
-}
-
-/// Parses an address to listen on. A scheme is refused because it would not decide whether TLS is used.
-pub(in crate::node) fn listen_address(text: &str) -> Result<SocketAddr, String> {
-    let text = input::trim(text);
-    let numeric = match text.rsplit_once(':') {
-        // As in Go, no host means all interfaces.
-        Some(("", port)) => format!("0.0.0.0:{port}"),
-        Some((host, port)) if host.eq_ignore_ascii_case("localhost") => format!("127.0.0.1:{port}"),
-        _ => text.to_owned(),
-    };
-
-    numeric.parse().map_err(|_| {
-        let cause =
-            if text.contains("://") { "without a scheme" } else { "with a numeric IP address or localhost" };
-        format!("invalid socket address: expected IP:PORT or [IPv6]:PORT, {cause}")
-    })
 }
 
 #[cfg(test)]

@@ -6,7 +6,8 @@ use std::{fmt::Write as _, path::Path};
 /// not UTF-8 as `\xff`.
 ///
 /// Backslashes are kept, so `DOMAIN\user` prints as typed and escaping twice changes nothing.
-pub(crate) fn escape(text: impl AsRef<[u8]>) -> String {
+#[must_use]
+pub fn escape(text: impl AsRef<[u8]>) -> String {
     let mut out = String::new();
     for chunk in text.as_ref().utf8_chunks() {
         for c in chunk.valid().chars() {
@@ -27,7 +28,8 @@ pub(crate) fn escape(text: impl AsRef<[u8]>) -> String {
 }
 
 /// Escapes a path as [`escape`] does.
-pub(crate) fn escape_path(path: &Path) -> String {
+#[must_use]
+pub fn escape_path(path: &Path) -> String {
     escape(path.as_os_str().as_encoded_bytes())
 }
 

@@ -6,9 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_coord_api::support::input;
-
-use super::{refuse_comment, unquote};
+use super::{refuse_comment, trim, unquote};
 
 /// Plain and typographic quotes.
 const QUOTES: [char; 7] = ['"', '\'', '`', '“', '”', '‘', '’'];
@@ -21,7 +19,7 @@ pub fn path(written: impl AsRef<OsStr>) -> Result<PathBuf, String> {
 }
 
 /// Like [`path`], for a path that is relative to `base`.
-pub(in crate::node) fn path_in(base: &Path, written: &OsStr) -> Result<PathBuf, String> {
+pub fn path_in(base: &Path, written: &OsStr) -> Result<PathBuf, String> {
     if is_pem(written) {
         return Err("expected the path of a PEM file, not its contents".to_owned());
     }
@@ -61,7 +59,7 @@ pub fn has_shell_syntax(path: &Path) -> bool {
 }
 
 /// Returns whether a value may contain a private key, which no error must repeat.
-pub(in crate::node) fn is_pem(value: &OsStr) -> bool {
+pub fn is_pem(value: &OsStr) -> bool {
     value.to_string_lossy().contains("-----BEGIN")
 }
 
@@ -72,7 +70,7 @@ fn shell_syntax_exists(path: &Path) -> bool {
 }
 
 fn expand(text: &str) -> Result<OsString, String> {
-    let mut rest = input::trim(unquote(text));
+    let mut rest = trim(unquote(text));
     if rest.is_empty() {
         return Err("the path is empty".to_owned());
     }
@@ -125,6 +123,6 @@ fn variable(name: &str) -> Result<OsString, String> {
         value.ok_or_else(|| format!("the variable {name} is not set: set it, or write the full path"))?;
 
     // It may come from the same environment file as the path.
-    let unquoted = value.to_str().map(|text| input::trim(unquote(text)).into());
+    let unquoted = value.to_str().map(|text| trim(unquote(text)).into());
     Ok(unquoted.unwrap_or(value))
 }

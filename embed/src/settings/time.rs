@@ -2,15 +2,13 @@
 
 use std::time::Duration;
 
-use quorate_coord_api::support::input;
-
-use super::unquote;
+use super::{trim, unquote};
 
 const DAY_SECONDS: u64 = 86_400;
 
 /// Parses a duration of any length in which each number has a unit.
-pub(crate) fn with_units(text: &str) -> Result<Duration, String> {
-    let text = input::trim(unquote(text));
+pub fn with_units(text: &str) -> Result<Duration, String> {
+    let text = trim(unquote(text));
 
     // humantime reads `M` as months, but people write it for minutes.
     if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
@@ -30,12 +28,12 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 
 /// Parses a duration in which a bare number means milliseconds, as in etcd's timer flags.
 pub fn milliseconds(text: &str) -> Result<Duration, String> {
-    input::trim(unquote(text)).parse().map(Duration::from_millis).or_else(|_| duration(text))
+    trim(unquote(text)).parse().map(Duration::from_millis).or_else(|_| duration(text))
 }
 
 /// Parses a duration in which a bare number, such as `5` or `0.5`, means seconds.
 pub fn seconds(text: &str) -> Result<Duration, String> {
-    let text = input::trim(unquote(text));
+    let text = trim(unquote(text));
     let time = if let Ok(whole) = text.parse() {
         Ok(Duration::from_secs(whole))
     } else if let Ok(fraction) = text.parse() {
@@ -63,4 +61,13 @@ pub fn backup_interval(text: &str) -> Result<Duration, String> {
         Ok(_) => Err(expected.to_owned()),
         Err(why) => Err(format!("{expected}: {why}")),
     }
+}
+
+/// Parses how long a standby may be silent, or `never`.
+pub fn silence(text: &str) -> Result<Duration, String> {
+    if trim(unquote(text)).eq_ignore_ascii_case("never") {
+        return Ok(Duration::MAX);
+    }
+    let silence = Some(seconds(text)?).filter(|silence| !silence.is_zero());
+    silence.ok_or_else(|| "it must be above 0: to keep silent standbys, use `never`".to_owned())
 }

@@ -6,7 +6,8 @@ const HIDDEN: &str = "<hidden>";
 const SECRET_CHARS: usize = 33;
 
 /// Hides PEM blocks, the credentials in URLs, and words that may be a cluster's secret.
-pub(crate) fn redact(message: &str) -> String {
+#[must_use]
+pub fn redact(message: &str) -> String {
     hide_long_words(&hide_credentials(&hide_pem(message)))
 }
 

@@ -1,0 +1,197 @@
+//! The commands that change a running cluster.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use serde_json::json;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+use super::{
+    Failure, Output,
+    arguments::Change,
+    overview::{Client, Member, Overview, at},
+};
+use crate::{
+    cluster::{address::Address, admin::call},
+    env::{
+        admin::{Action, Outcome, Request},
+        replay_note::Place,
+    },
+    settings::escape::escape,
+};
+
+/// The default timeouts: of a change in the log, and of one that writes the whole state.
+const SHORT: Duration = Duration::from_secs(30);
+const LONG: Duration = Duration::from_secs(3600);
+
+/// The pause between two attempts to reach a node that keeps crashing.
+const RETRY: Duration = Duration::from_millis(200);
+
+const NO_LEADER: &str = "nothing was changed, because no leader answers. Start the missing voters. If most are lost for \
+    good, see `recover --help`";
+
+pub(super) async fn make(client: &Client, change: &Change) -> Result<Output, Failure> {
+    let overview = client.overview().await?.unambiguous()?;
+    let ask = async |member: &Member, action, limit| send(client, &overview, member, action, limit).await;
+    let leader = || overview.leader().ok_or_else(|| Failure::new(NO_LEADER));
+
+    Ok(match change {
+        Change::Remove { member } => {
+            let id = overview.find(member)?.id;
+            // A node that removes itself may stop before it can answer.
+            let other = overview.members.iter().find(|other| other.id != id && can_serve(other));
+            ask(other.unwrap_or(leader()?), Action::Remove(id), SHORT).await?;
+            Output::done(&format!("removed node {id}"), json!({ "removed": id.to_string() }))
+        }
+        Change::AddLearner { address } => {
+            Address::parse(address).map_err(Failure::usage)?;
+            let id = ask(leader()?, Action::AddLearner(address.clone()), SHORT).await?;
+            let text =
+                format!("added node {id} as a learner. Start it at {address}, with an empty directory");
+            Output::done(&text, json!({ "added": id }))
+        }
+        Change::Promote { member } => {
+            let id = overview.find(member)?.id;
+            ask(leader()?, Action::Promote(id), SHORT).await?;
+            Output::done(&format!("node {id} is a voter"), json!({ "promoted": id.to_string() }))
+        }
+        Change::MoveLeader { member } => {
+            let id = match member.as_deref().map(|member| overview.find(member)).transpose()? {
+                Some(to) if to.id == leader()?.id => to.id.to_string(),
+                Some(to) if !to.is_ready() => {
+                    return Err(Failure::new(format!("node {} is not ready", to.id)));
+                }
+                to => ask(leader()?, Action::MoveLeader(to.map_or(0, |to| to.id)), SHORT).await?,
+            };
+            Output::done(&format!("node {id} leads"), json!({ "leader": id }))
+        }
+        Change::Backup { member, unconfirmed } => {
+            let member = match member {
+                Some(member) => overview.find(member)?,
+                None => least_busy(&overview, leader()?),
+            };
+            let file = ask(member, Action::Backup(*unconfirmed), LONG).await?;
+            let address = member.address.as_ref().map(ToString::to_string).unwrap_or_default();
+            let text = format!("node {} at {address} has written {file}", member.id);
+            Output::done(&text, json!({ "member": member.id.to_string(), "address": address, "file": file }))
+        }
+        Change::Snapshot { member } => {
+            let member = overview.find(member)?;
+            ask(member, Action::Snapshot(()), LONG).await?;
+            let id = member.id.to_string();
+            Output::done(&format!("node {id} has taken a snapshot"), json!({ "member": id }))
+        }
+        Change::SwitchVersion => {
+            let version = switch_version(client, &overview, leader()?).await?;
+            Output::done(&format!("the cluster is at version {version}"), json!({ "version": version }))
+        }
+        Change::KeepState { member } => {
+            let member = overview.find(member)?;
+            ask(member, Action::KeepState(member.id), LONG).await?;
+            let id = member.id.to_string();
+            Output::done(&format!("the state of node {id} is the confirmed one"), json!({ "kept": id }))
+        }
+        Change::ResetClock => {
+            ask(leader()?, Action::ResetClock(()), SHORT).await?;
+            Output::done("the service's time is that of the nodes' clocks", json!({ "reset": true }))
+        }
+    })
+}
+
+/// An older release may be ready, but takes no commands.
+fn can_serve(member: &Member) -> bool {
+    member.is_ready() && member.details().is_some()
+}
+
+/// Copying a large state delays a node's commands, which matters most on the leader.
+fn least_busy<'a>(overview: &'a Overview, leader: &'a Member) -> &'a Member {
+    overview.members.iter().find(|member| member.id != leader.id && can_serve(member)).unwrap_or(leader)
+}
+
+/// Asks each member with the newest release until one succeeds, because each rehearses a failed migration again.
+async fn switch_version(client: &Client, overview: &Overview, leader: &Member) -> Result<u32, Failure> {
+    let release = |member: &Member| member.report.as_ref().ok().and_then(|report| report.release);
+    let newest = overview.members.iter().filter_map(release).max();
+
+    let mut failure = Failure::new(format!("node {} runs quorate 0.1.2 or older", leader.id));
+    for member in overview.members.iter().filter(|member| newest.is_some() && release(member) == newest) {
+        match send(client, overview, member, Action::SwitchVersion(()), LONG).await {
+            Ok(version) => return version.parse().map_err(|_| Failure::unknown("unexpected response")),
+            Err(error) if error.code == failure.code => failure = error,
+            Err(unknown) => return Err(unknown),
+        }
+    }
+    Err(failure)
+}
+
+/// Has `member` carry out `action`, and returns what that has produced.
+async fn send(
+    client: &Client,
+    overview: &Overview,
+    member: &Member,
+    action: Action,
+    default_limit: Duration,
+) -> Result<String, Failure> {
+    let id = member.id;
+    let address = match (&member.report, &member.address) {
+        (Ok(_), Some(address)) => address,
+        (report, _) => {
+            let why = report.as_ref().err().cloned().unwrap_or_default();
+            return Err(Failure::new(format!(
+                "nothing was changed, because node {id} does not answer: {why}"
+            )));
+        }
+    };
+
+    let request = Request { cluster: overview.cluster, action: Some(action) };
+    match call::send(&client.credentials, address, request, client.timeout.unwrap_or(default_limit)).await {
+        Ok(Outcome::Done(product)) => Ok(product),
+        Ok(Outcome::Failed(why)) => Err(Failure::new(format!("node {id}: {why}"))),
+        Ok(Outcome::Report(_)) => Err(Failure::unknown(format!("node {id}: unexpected response"))),
+        Ok(Outcome::Unknown(why)) | Err(why) => {
+            Err(Failure::unknown(format!("it is unknown whether node {id} has made the change: {why}")))
+        }
+    }
+}
+
+/// Tells every node to skip `step`. One that crashes at it runs only for moments, so it is called until the timeout.
+pub(super) async fn skip(client: &Client, step: Place) -> Result<Output, Failure> {
+    let deadline = Instant::now() + client.timeout.unwrap_or(SHORT);
+    let overview = loop {
+        match client.overview().await {
+            Err(_) if Instant::now() < deadline => sleep(RETRY).await,
+            result => break result?.unambiguous()?,
+        }
+    };
+
+    let mut calls = JoinSet::new();
+    for (id, address) in overview.members.iter().filter_map(|it| Some((it.id, it.address.clone()?))) {
+        let credentials = client.credentials.clone();
+        let request = Request { cluster: overview.cluster, action: Some(Action::Skip(step.to_string())) };
+        calls.spawn(async move {
+            loop {
+                match call::send(&credentials, &address, request.clone(), SHORT).await {
+                    Ok(Outcome::Failed(why)) => return (id, Err(why)),
+                    Ok(_) => return (id, Ok(())),
+                    Err(why) if Instant::now() >= deadline => return (id, Err(at(&address, &why))),
+                    Err(_) => sleep(RETRY).await,
+                }
+            }
+        });
+    }
+    let results: BTreeMap<u64, Result<(), String>> = calls.join_all().await.into_iter().collect();
+
+    let lines = results.iter().map(|(id, result)| match result {
+        Ok(()) => {
+            format!("node {id} skips the step {step} in its next start. Restart it, unless it is starting\n")
+        }
+        Err(why) => format!("node {id} does not skip it: {}\n", escape(why)),
+    });
+    let members = results.iter().map(|(id, result)| {
+        json!({ "id": id.to_string(), "skips": result.is_ok(), "error": result.as_ref().err() })
+    });
+    let json = json!({ "members": Vec::from_iter(members) });
+    Ok(Output { text: lines.collect(), json, is_good: results.values().any(Result::is_ok) })
+}

@@ -1,0 +1,209 @@
+//! Prints an [`Overview`], as a table and as JSON.
+
+use std::{
+    fmt::Write as _,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use bytesize::ByteSize;
+use quorate_transport_quic::ClusterId;
+use serde_json::{Value, json};
+
+use super::{
+    Output,
+    overview::{Member, Overview, Quorum},
+};
+use crate::{
+    env::admin::{Report, ReportedProblem},
+    settings::escape::escape,
+};
+
+const COLUMNS: [&str; 15] = [
+    "ID", "NAME", "ADDRESS", "SEAT", "ROLE", "READY", "RELEASE", "BUILD", "QUORATE", "VERSION", "LAG",
+    "STATE", "LOG", "FREE", "BACKUP",
+];
+
+pub(super) fn status(overview: &Overview) -> Output {
+    let problems = problem_lines(overview);
+
+    // An outdated peer list does no harm.
+    let has_strangers = overview.strangers.values().any(Result::is_ok);
+    let is_sound =
+        |member: &Member| member.report.as_ref().is_ok_and(|it| it.is_ready && it.problems.is_empty());
+    let is_good = !has_strangers && overview.members.iter().all(is_sound);
+
+    let mut text = format!("{}\n", summary(overview));
+    if !overview.members.is_empty() {
+        let rows = overview.members.iter().map(|member| row(overview, member));
+        text = format!("{text}\n{}", table(&rows.collect::<Vec<_>>()));
+    }
+    if !problems.is_empty() {
+        text = format!("{text}\n{}", problems.iter().map(escape).collect::<Vec<_>>().join("\n"));
+    }
+    Output { text, json: to_json(overview, is_good), is_good }
+}
+
+fn summary(overview: &Overview) -> String {
+    if overview.cluster == 0 {
+        return "No node that answers belongs to a cluster yet.".into();
+    }
+
+    let leader =
+        overview.leader().map_or("No leader answers".into(), |leader| format!("Node {} leads", leader.id));
+    let quorum = match overview.quorum(None) {
+        None => "No node tells who the voters are".to_owned(),
+        Some(quorum @ Quorum { ready, voters }) => {
+            let verdict = match quorum.spare() {
+                None => format!("and a quorum needs {}", quorum.needed()),
+                Some(0) => "so the cluster survives no further failure".to_owned(),
+                Some(1) => "so the cluster survives 1 more failure".to_owned(),
+                Some(spare) => format!("so the cluster survives {spare} more failures"),
+            };
+            format!("{ready} of {voters} voters {} ready, {verdict}", if ready == 1 { "is" } else { "are" })
+        }
+    };
+    format!("Cluster {}. {leader}. {quorum}.", ClusterId(overview.cluster))
+}
+
+fn seat(overview: &Overview, id: u64) -> Option<&'static str> {
+    let seats = overview.seats.as_ref()?;
+    Some(if seats.voters.contains(&id) || seats.outgoing.contains(&id) {
+        "voter"
+    } else if seats.standbys.contains(&id) {
+        "standby"
+    } else {
+        "learner"
+    })
+}
+
+fn time(seconds: u64) -> String {
+    // The last second of the year 9999, after which formatting fails.
+    let time = UNIX_EPOCH + Duration::from_secs(seconds.min(253_402_300_799));
+    humantime::format_rfc3339_seconds(time).to_string()
+}
+
+fn row(overview: &Overview, member: &Member) -> [String; COLUMNS.len()] {
+    let report = member.report.as_ref().ok();
+    let details = member.details();
+    let size = |bytes| ByteSize(bytes).to_string();
+
+    let cells = [
+        Some(member.id.to_string()),
+        Some(member.name.clone()).filter(|name| !name.is_empty()),
+        member.address.as_ref().map(ToString::to_string),
+        seat(overview, member.id).map(str::to_owned),
+        Some(report.map_or("unreachable", |it| &it.role).to_owned()),
+        Some(if member.is_ready() { "yes" } else { "no" }.to_owned()),
+        report.and_then(|it| it.release).map(|release| release.to_string()),
+        details.map(|it| format!("{:08x}", it.build)),
+        report.map(|it| it.library.clone()),
+        report.and_then(|it| it.version).map(|version| version.to_string()),
+        report.and_then(|it| it.lag).map(|lag| lag.to_string()),
+        details.and_then(|it| it.state_bytes).map(size),
+        details.map(|it| it.log_entries.to_string()),
+        details.and_then(|it| it.free_bytes).map(size),
+        details.and_then(|it| it.last_backup).map(time),
+    ];
+    cells.map(|cell| cell.map_or("-".to_owned(), escape))
+}
+
+fn table(rows: &[[String; COLUMNS.len()]]) -> String {
+    let head = COLUMNS.map(str::to_owned);
+    let lines = || [&head].into_iter().chain(rows);
+    let width = |column: usize| lines().map(|line| line[column].chars().count()).max().unwrap_or(0);
+
+    let mut text = String::new();
+    for line in lines() {
+        let cells = line.iter().enumerate().map(|(column, cell)| format!("{cell:0$}", width(column)));
+        let _infallible = writeln!(text, "{}", cells.collect::<Vec<_>>().join("  ").trim_end());
+    }
+    text
+}
+
+fn problem_lines(overview: &Overview) -> Vec<String> {
+    let of_report = |subject: &str, report: &Report| {
+        let line =
+            |ReportedProblem { kind, what, advice }: &_| format!("{subject} ({kind}): {what}. {advice}");
+        report.problems.iter().map(line).collect::<Vec<_>>()
+    };
+
+    let mut lines = Vec::new();
+    for Member { id, report, .. } in &overview.members {
+        match report {
+            Ok(report) => lines.extend(of_report(&format!("node {id}"), report)),
+            Err(why) => lines.push(format!(
+                "node {id} does not answer: {why}. Start it. If it is gone for good, add a new node, and run `remove {id}`"
+            )),
+        }
+    }
+
+    for (address, answer) in &overview.strangers {
+        match answer {
+            Err(why) => lines.push(format!("{address} is no member's address, and does not answer: {why}")),
+            Ok(report) => {
+                lines.push(match report.cluster {
+                    0 => format!("{address} is not a member yet"),
+                    own if own == overview.cluster => format!("{address} is not a member"),
+                    other => format!("{address} belongs to another cluster, {}", ClusterId(other)),
+                });
+                lines.extend(of_report(address.host_port(), report));
+            }
+        }
+    }
+    lines
+}
+
+fn to_json(overview: &Overview, is_healthy: bool) -> Value {
+    let member = |member: &Member| {
+        let mut fields = json!({
+            "id": member.id.to_string(),
+            "name": member.name,
+            "address": member.address.as_ref().map(ToString::to_string),
+            "seat": seat(overview, member.id),
+        });
+        add_answer(&mut fields, &member.report);
+        fields
+    };
+    let strangers = overview.strangers.iter().map(|(address, answer)| {
+        let cluster = answer.as_ref().ok().and_then(|report| cluster_name(report.cluster));
+        let mut fields = json!({ "address": address.to_string(), "cluster": cluster });
+        add_answer(&mut fields, answer);
+        fields
+    });
+
+    json!({
+        "cluster": cluster_name(overview.cluster),
+        "healthy": is_healthy,
+        "leader": overview.leader().map(|leader| leader.id.to_string()),
+        "survives": overview.quorum(None).and_then(Quorum::spare),
+        "members": Vec::from_iter(overview.members.iter().map(member)),
+        "others": Vec::from_iter(strangers),
+    })
+}
+
+fn cluster_name(cluster: u64) -> Option<String> {
+    (cluster != 0).then(|| ClusterId(cluster).to_string())
+}
+
+/// Every field is present, and `null` if it is not known.
+fn add_answer(fields: &mut Value, answer: &Result<Report, String>) {
+    let report = answer.as_ref().ok();
+    let details = report.and_then(|report| report.details.as_ref());
+    let problem = |it: &ReportedProblem| json!({ "kind": it.kind, "what": it.what, "advice": it.advice });
+
+    fields["error"] = json!(answer.as_ref().err());
+    fields["role"] = json!(report.map_or("unreachable", |it| &it.role));
+    fields["ready"] = json!(report.is_some_and(|it| it.is_ready));
+    fields["release"] = json!(report.and_then(|it| it.release));
+    fields["build"] = json!(details.map(|it| format!("{:08x}", it.build)));
+    fields["quorate"] = json!(report.map(|it| &it.library));
+    fields["version"] = json!(report.and_then(|it| it.version));
+    fields["lag"] = json!(report.and_then(|it| it.lag));
+    fields["applied"] = json!(details.map(|it| it.applied));
+    fields["confirmed"] = json!(details.map(|it| it.confirmed));
+    fields["state_bytes"] = json!(details.and_then(|it| it.state_bytes));
+    fields["log_entries"] = json!(details.map(|it| it.log_entries));
+    fields["free_bytes"] = json!(details.and_then(|it| it.free_bytes));
+    fields["last_backup"] = json!(details.and_then(|it| it.last_backup).map(time));
+    fields["problems"] = report.iter().flat_map(|it| &it.problems).map(problem).collect();
+}

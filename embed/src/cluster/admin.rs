@@ -1,0 +1,180 @@
+//! Carries an operator's request to a node, and answers it there even before Raft runs (decision 62).
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+use super::{
+    presence::Presence,
+    protocol::{self, Refusal},
+};
+use crate::{
+    env::{
+        Health,
+        admin::{Action, Outcome, Report, ReportedProblem, Request, Response},
+        replay_note::Place,
+        skip_file,
+    },
+    error::{Error, Result},
+    members::Record,
+};
+
+/// Peers that join share the port's limit of calls, so operators get only a part of it.
+pub(super) const MAX_REQUESTS: usize = 16;
+
+/// A node that takes longer to show that it is ready counts as not ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) async fn respond(presence: &Presence, request: Request) -> Result<protocol::Response, Refusal> {
+    let outcome = match presence.admin_requests.try_acquire() {
+        Ok(_permit) => carry_out(presence, request).await,
+        Err(_) => Outcome::Failed("the node is answering too many such requests; try again".into()),
+    };
+    Ok(protocol::Response::Admin(Response { outcome: Some(outcome) }))
+}
+
+async fn carry_out(presence: &Presence, Request { cluster, action }: Request) -> Outcome {
+    let health = &presence.settings.health;
+    let refused = |why: &str| Outcome::Failed(why.to_owned());
+    if !health.is_tracked() {
+        return refused(
+            "it is not an application's node. For a server, use `quorate doctor` and `quorate member`",
+        );
+    }
+
+    match action {
+        None => refused("its release of quorate does not know this command"),
+        Some(Action::Status(())) => Outcome::Report(Box::new(report(presence).await)),
+        Some(_) if cluster != presence.state().cluster => refused("it belongs to another cluster now"),
+        Some(Action::Skip(place)) => skip(presence, &place).await.into(),
+        Some(action) => match health.node() {
+            Some(node) => {
+                info!(?action, "an operator has sent a request");
+                node.administer(action).await.into()
+            }
+            None => {
+                let why = health.status().await.problem.unwrap_or_default();
+                refused(&format!("it does not run: {why}"))
+            }
+        },
+    }
+}
+
+async fn report(presence: &Presence) -> Report {
+    let health = &presence.settings.health;
+    let details = async { health.node()?.details().await };
+    let (status, is_ready, details) =
+        tokio::join!(health.status(), timeout(READY_TIMEOUT, health.is_ready()), details);
+
+    let state = presence.state();
+    let problems = status.problems.into_iter().map(|problem| ReportedProblem {
+        kind: format!("{:?}", problem.kind),
+        what: problem.what,
+        advice: problem.advice,
+    });
+    Report {
+        cluster: state.cluster,
+        id: state.id,
+        address: presence.settings.address(),
+        // A response has a limited size.
+        members: state
+            .members
+            .into_iter()
+            .map(|member| Record { client_urls: Vec::new(), ..member })
+            .collect(),
+        library: env!("CARGO_PKG_VERSION").to_owned(),
+        release: health.release(),
+        role: format!("{:?}", status.role).to_lowercase(),
+        is_ready: is_ready == Ok(true),
+        lag: status.lag,
+        version: status.version,
+        problems: problems.collect(),
+        details,
+    }
+}
+
+/// Has the next start skip a step. Any step but one that the node is stuck at could have been acknowledged.
+async fn skip(presence: &Presence, place: &str) -> Result<String> {
+    let health = &presence.settings.health;
+    let refused = || Error::Refused(format!("it is not stuck at the step {place}"));
+    let place: Place = place.parse().map_err(|_| refused())?;
+
+    let dir = presence.environment.disk.path().ok_or_else(refused)?;
+    if !is_stuck_at(health, place).await {
+        return Err(refused());
+    }
+    skip_file::write(&dir, place).map_err(|error| Error::Refused(format!("{}: {error}", dir.display())))?;
+
+    // If the step has ended meanwhile, the node has already removed the file.
+    if !is_stuck_at(health, place).await {
+        skip_file::remove(&dir);
+        return Err(refused());
+    }
+    warn!("an operator has asked to skip the step at index {place}");
+    Ok(String::new())
+}
+
+async fn is_stuck_at(health: &Health, place: Place) -> bool {
+    let place = Some(place.to_string());
+    health.status().await.problems.iter().any(|problem| problem.step == place)
+}
+
+/// The caller's side.
+#[cfg(feature = "clap")]
+pub(crate) mod call {
+    use std::time::Duration;
+
+    use quorate_transport_quic::Credentials;
+
+    use crate::{
+        cluster::{
+            address::Address,
+            protocol::{self, Caller, UNKNOWN_REQUEST},
+            system,
+        },
+        env::admin::{Action, Outcome, Report, Request},
+    };
+
+    /// Sends one request from a port of its own. After an error, it may have been carried out.
+    pub(crate) async fn send(
+        credentials: &Credentials,
+        address: &Address,
+        request: Request,
+        limit: Duration,
+    ) -> Result<Outcome, String> {
+        let port = system::bind_towards(address, 0, credentials).map_err(|error| error.to_string())?;
+        let is_status = matches!(request.action, Some(Action::Status(())));
+
+        let response = protocol::call(&port, address, protocol::Request::Admin(request), limit).await;
+        match response.map_err(|refusal| refusal.why) {
+            Ok(protocol::Response::Admin(response)) => {
+                response.outcome.ok_or_else(|| "its response is not one that this release knows".into())
+            }
+            Ok(_) => Err("unexpected response".into()),
+            Err(why) if why == UNKNOWN_REQUEST && is_status => {
+                // A caller with an identity would be taken for a copy or a rival.
+                let status =
+                    protocol::ask(&port, address, protocol::Request::Probe(Caller::default())).await?;
+                Ok(Outcome::Report(Box::new(report_of_older_release(status))))
+            }
+            Err(why) if why == UNKNOWN_REQUEST => {
+                Ok(Outcome::Failed("it runs quorate 0.1.2 or older, which takes no such command".into()))
+            }
+            Err(why) => Err(why),
+        }
+    }
+
+    fn report_of_older_release(status: protocol::Status) -> Report {
+        Report {
+            cluster: status.cluster,
+            id: status.id.max(status.stored_id),
+            address: status.address,
+            members: status.members,
+            library: "<0.1.3".into(),
+            role: if status.id == 0 { "starting" } else { "running" }.into(),
+            is_ready: status.has_leader,
+            ..Report::default()
+        }
+    }
+}

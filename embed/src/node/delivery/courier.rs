@@ -1,0 +1,259 @@
+//! Delivers the items of one outbox during one leadership.
+//!
+//! Four loops run side by side: for first attempts, for retries, to remove delivered items, and for the gauge. What
+//! they know is not replicated, so the next leader begins with every item that the outbox still has.
+
+use std::{
+    collections::BTreeSet,
+    convert::Infallible,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use quorate_runtime_tokio::BoxFuture;
+use tokio::{
+    sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc},
+    task::JoinSet,
+    time::{Instant, sleep, timeout, timeout_at},
+};
+use tracing::warn;
+
+use super::Options;
+use crate::{
+    env::BoxedFuture,
+    error::Result,
+    node::{
+        gauges::{self, GaugeShare},
+        shared::NodeShared,
+    },
+    problem::{Problem, ProblemKind, catch_future},
+};
+
+/// The most ids in one command. No more delivered items wait for the next one, which limits what a new leader repeats.
+const MAX_REMOVALS: usize = 1024;
+
+/// The status reports an item that has failed this often.
+const REPORTED_FAILURES: u32 = 3;
+
+/// A receiver that is down fails every item, so at most one failure is logged in this time.
+const LOG_PAUSE: Duration = Duration::from_secs(10);
+
+/// An attempt that has not begun.
+pub(super) struct Attempt {
+    pub(super) id: u64,
+    pub(super) run: BoxFuture<Result<(), String>>,
+}
+
+/// An outbox, without the application's types.
+pub(super) trait Source: Send + Sync {
+    /// Waits until there are items from `first_id` on, and returns the first `limit`.
+    fn wait_for_items(&self, first_id: u64, limit: usize) -> BoxedFuture<'_, Result<Vec<Attempt>>>;
+
+    /// Returns `None` if the item has been removed.
+    fn item(&self, id: u64) -> BoxedFuture<'_, Result<Option<Attempt>>>;
+
+    /// Waits until the number of items differs from the `known` one, and returns it.
+    fn wait_for_other_len(&self, known: u64) -> BoxedFuture<'_, Result<u64>>;
+
+    fn remove(&self, ids: Vec<u64>) -> BoxedFuture<'_, Result<()>>;
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Retry {
+    due: Instant,
+    id: u64,
+    failures: u32,
+}
+
+struct Courier {
+    source: Box<dyn Source>,
+    node: Arc<NodeShared>,
+    options: Options,
+    /// One for each attempt that may run. It is fair, so first attempts and retries take turns.
+    slots: Arc<Semaphore>,
+    retries: Mutex<BTreeSet<Retry>>,
+    retry_added: Notify,
+    delivered: mpsc::Sender<u64>,
+    logged_at: Mutex<Option<Instant>>,
+}
+
+/// Never returns. Dropping it cancels the running attempts.
+pub(super) fn run(
+    source: Box<dyn Source>,
+    node: Arc<NodeShared>,
+    options: Options,
+) -> BoxFuture<Result<(), Infallible>> {
+    let (delivered, to_remove) = mpsc::channel(MAX_REMOVALS);
+    let courier = Arc::new(Courier {
+        source,
+        node,
+        options,
+        slots: Arc::new(Semaphore::new(options.concurrency)),
+        retries: Mutex::default(),
+        retry_added: Notify::new(),
+        delivered,
+        logged_at: Mutex::default(),
+    });
+
+    Box::pin(async move {
+        tokio::join!(
+            courier.send_new(),
+            courier.send_again(),
+            courier.remove_delivered(to_remove),
+            courier.count_items()
+        );
+        Ok(())
+    })
+}
+
+impl Courier {
+    async fn send_new(self: &Arc<Self>) {
+        let mut attempts = JoinSet::new();
+        let mut next_id = 1;
+        loop {
+            let limit = self.options.concurrency;
+            let items = self.insist("read", || self.source.wait_for_items(next_id, limit)).await;
+
+            for attempt in items {
+                next_id = attempt.id + 1;
+                let slot = acquire(&self.slots).await;
+                spawn(&mut attempts, self.clone().attempt(attempt, 0, slot));
+            }
+        }
+    }
+
+    async fn send_again(self: &Arc<Self>) {
+        // Items that hang until their timeout must leave slots for the others.
+        let retry_slots = Arc::new(Semaphore::new((self.options.concurrency / 2).max(1)));
+        let mut attempts = JoinSet::new();
+        loop {
+            let retry_slot = acquire(&retry_slots).await;
+            let Retry { id, failures, .. } = self.next_retry().await;
+            let slot = acquire(&self.slots).await;
+
+            // A command may have removed the item meanwhile.
+            let Some(attempt) = self.insist("read", || self.source.item(id)).await else { continue };
+            let attempt = self.clone().attempt(attempt, failures, slot);
+            spawn(&mut attempts, async move {
+                attempt.await;
+                drop(retry_slot);
+            });
+        }
+    }
+
+    /// Waits until a retry is due, and takes it.
+    async fn next_retry(&self) -> Retry {
+        loop {
+            let first = self.retries().first().copied();
+            match first {
+                Some(first) if first.due <= Instant::now() => {
+                    self.retries().remove(&first);
+                    return first;
+                }
+                Some(first) => drop(timeout_at(first.due, self.retry_added.notified()).await),
+                None => self.retry_added.notified().await,
+            }
+        }
+    }
+
+    /// Runs an attempt that follows this many `failures`.
+    async fn attempt(
+        self: Arc<Self>,
+        Attempt { id, run }: Attempt,
+        failures: u32,
+        _slot: OwnedSemaphorePermit,
+    ) {
+        let limit = self.options.timeout;
+        let why = match timeout(limit, catch_future(run)).await {
+            Ok(Ok(Ok(()))) => {
+                // The slot is held meanwhile, so that deliveries stop while their items cannot be removed.
+                let _cancelled = self.delivered.send(id).await;
+                return;
+            }
+            Ok(Ok(Err(error))) => error,
+            Ok(Err(panic)) => format!("it {panic}"),
+            Err(_) => format!("it has timed out after {limit:?}"),
+        };
+
+        let Options { first_pause, longest_pause, .. } = self.options;
+        let pause = first_pause.saturating_mul(2_u32.saturating_pow(failures)).min(longest_pause);
+        let failures = failures.saturating_add(1);
+        self.retries().insert(Retry { due: Instant::now() + pause, id, failures });
+        self.retry_added.notify_one();
+
+        let what = format!("attempt {failures} to deliver item {id} of an outbox has failed: {why}");
+        self.log(&what);
+        if failures >= REPORTED_FAILURES {
+            let advice = "It is retried. Check the receiver, or remove the item with a command";
+            self.report("send", what, advice);
+        }
+    }
+
+    async fn remove_delivered(&self, mut delivered: mpsc::Receiver<u64>) {
+        let mut ids = Vec::new();
+        while delivered.recv_many(&mut ids, MAX_REMOVALS).await > 0 {
+            self.insist("changed", || self.source.remove(ids.clone())).await;
+
+            // Otherwise each new leader would deliver all items again.
+            if let Ok(Some(Attempt { id, .. })) = self.source.item(ids[0]).await {
+                let what =
+                    format!("item {id} of an outbox was delivered, but its command has not removed it");
+                self.log(&what);
+                self.report("remove", what, "Correct the release: `apply` must call the outbox's `remove`");
+            }
+            ids.clear();
+        }
+    }
+
+    async fn count_items(&self) {
+        let mut share = GaugeShare::of_outbox(self.node.raft.id());
+        loop {
+            let known = share.value();
+            share.set(self.insist("read", || self.source.wait_for_other_len(known)).await);
+            sleep(gauges::INTERVAL).await;
+        }
+    }
+
+    /// Repeats a call until it succeeds. Starting over would forget which items have been delivered.
+    async fn insist<'a, T>(&self, verb: &str, call: impl Fn() -> BoxedFuture<'a, Result<T>>) -> T {
+        loop {
+            let error = match call().await {
+                Ok(value) => return value,
+                Err(error) => error,
+            };
+
+            let what = format!("an outbox cannot be {verb}: {error}");
+            self.log(&what);
+            if !error.is_transient() {
+                self.report("access", what, "Deliveries wait meanwhile. Correct the release");
+            }
+            sleep(self.node.policy.tick).await;
+        }
+    }
+
+    fn log(&self, what: &str) {
+        let mut logged_at = self.logged_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if logged_at.is_none_or(|at| at.elapsed() >= LOG_PAUSE) {
+            *logged_at = Some(Instant::now());
+            warn!(node = %self.node.raft.id(), "{what}");
+        }
+    }
+
+    fn report(&self, source: &'static str, what: String, advice: &str) {
+        self.node.monitor.problems.note(source, Problem::new(ProblemKind::Delivery, what, advice));
+    }
+
+    fn retries(&self) -> MutexGuard<'_, BTreeSet<Retry>> {
+        self.retries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+async fn acquire(slots: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+    slots.clone().acquire_owned().await.expect("the semaphore is never closed")
+}
+
+/// Starts a task, and frees those that have ended.
+fn spawn(tasks: &mut JoinSet<()>, task: impl Future<Output = ()> + Send + 'static) {
+    while tasks.try_join_next().is_some() {}
+    tasks.spawn(task);
+}

@@ -1,0 +1,166 @@
+//! [`Node::propose_once`]: a command with an idempotency key (decision 60).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout_at};
+
+use super::{Node, shared::NodeShared, versions::NEEDS_NEW_RELEASE};
+use crate::{
+    env::BoxedFuture,
+    error::{Error, Result},
+    format::{
+        hash,
+        keyed::{self, Header, NO_ROOM, REPLY_NOT_KEPT, REUSED},
+    },
+    state::{MAX_REPLY_BYTES, Typed},
+};
+
+const MAX_KEY_BYTES: usize = 255;
+
+const MAX_LIFETIME: Duration = Duration::from_secs(366 * 86_400);
+
+/// See [`Builder::remember_keys`](crate::Builder::remember_keys).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct KeyLimits {
+    pub(crate) lifetime: Duration,
+    pub(crate) count: u32,
+}
+
+impl KeyLimits {
+    pub(crate) const DEFAULT: Self = Self { lifetime: Duration::from_secs(3600), count: 1_000_000 };
+
+    pub(crate) fn validate(self) -> Result<(), String> {
+        let Self { lifetime, count } = self;
+        if !(Duration::from_secs(1)..=MAX_LIFETIME).contains(&lifetime) {
+            return Err(format!(
+                "remember_keys: the lifetime is {lifetime:?}, but must be from 1 s to 366 days"
+            ));
+        }
+        if count == 0 {
+            return Err("remember_keys: the number of keys must be at least 1".into());
+        }
+        Ok(())
+    }
+
+    fn header(self, key: &[u8], command_hash: u64) -> Result<Header> {
+        let bytes = key.len();
+        if !(1..=MAX_KEY_BYTES).contains(&bytes) {
+            return Err(Error::Refused(format!(
+                "the idempotency key has {bytes} bytes, but must have from 1 to {MAX_KEY_BYTES}"
+            )));
+        }
+
+        let lifetime_seconds = u32::try_from(self.lifetime.as_millis().div_ceil(1000)).unwrap_or(u32::MAX);
+        Ok(Header { key: keyed::id_of(key), command_hash, lifetime_seconds, max_keys: self.count })
+    }
+
+    /// Turns a reply that stands for no command's result into an error.
+    fn check_reply(self, reply: Bytes) -> Result<Bytes> {
+        match &reply[..] {
+            REUSED => Err(Error::KeyReused),
+            NO_ROOM => Err(Error::Unavailable(format!(
+                "the command was not applied, because the cluster remembers {} idempotency keys already. Retry once \
+                 some have expired; see `Builder::remember_keys`",
+                self.count
+            ))),
+            REPLY_NOT_KEPT => Err(Error::Reply(format!(
+                "it had more than {MAX_REPLY_BYTES} bytes, so it was not kept with its idempotency key"
+            ))),
+            _ => Ok(reply),
+        }
+    }
+}
+
+impl<S: Typed> Node<S> {
+    /// Like [`Node::propose`], but applies only the first command with this idempotency `key`. Later calls get the first
+    /// one's reply, on any node and across restarts, snapshots, upgrades and backups. So a client can repeat a request
+    /// whose outcome it does not know, also through another node.
+    ///
+    /// ```
+    /// # #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
+    /// # struct Counter(u64);
+    /// # impl quorate::App for Counter {
+    /// #     type Command = u64;
+    /// #     type Reply = u64;
+    /// #     fn apply(&mut self, amount: u64) -> u64 { self.0 += amount; self.0 }
+    /// # }
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> quorate::Result<()> {
+    /// let cluster = quorate::testing::Cluster::start(Counter::default).await?;
+    /// assert_eq!(cluster.node(0).propose_once("ada/order-17", 5).await?, 5);
+    /// assert_eq!(cluster.node(1).propose_once("ada/order-17", 5).await?, 5);
+    /// assert_eq!(cluster.node(2).read(|counter| counter.0).await?, 5);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// - A key has 1 to 255 bytes. All callers share the keys, so **include the caller's identity**. Otherwise one
+    ///   could get another's reply.
+    /// - A key is remembered for [an hour](crate::Builder::remember_keys), and then counts as new.
+    /// - A repeat must have an equal command. Take times and new ids from the [`Context`](crate::service::Context),
+    ///   instead of adding them to the command for each request.
+    /// - A repeat sets no timers and emits no events.
+    /// - A table's `Err` and an [`Error::Conflict`] are repeated like any reply. After any other error that says that the
+    ///   command had no effect, the key is still unused.
+    ///
+    /// # Errors
+    /// As [`Node::propose`]. If the error [is transient](Error::is_transient), repeat the call with the same key: an
+    /// earlier call may have been applied, whatever this one's error says. Also:
+    ///
+    /// | Error | Cause |
+    /// | --- | --- |
+    /// | [`Error::KeyReused`] | The key belongs to another command |
+    /// | [`Error::Unavailable`] | The key is new, and the cluster has as many as it may remember |
+    /// | [`Error::Reply`] | This is a repeat, and the reply had more than 4 KiB |
+    /// | [`Error::Refused`] | The key is empty or too long, or a member runs quorate 0.1.2 or older |
+    pub async fn propose_once(&self, key: impl AsRef<[u8]>, command: S::Command) -> Result<S::Reply> {
+        let shared = self.shared();
+        let limits = shared.submitter.limits();
+        let deadline = Instant::now() + limits.timeout;
+
+        // A command that cannot be hashed cannot be encoded either, which has the better error.
+        let header = limits.keys.header(key.as_ref(), hash::of(&command).unwrap_or_default())?;
+        let is_refused = self.lacks_space_for(&command);
+        let (command, required_version) = self.encode(command)?;
+
+        // A lock-free way to see that the cluster has passed the gate.
+        if !shared.monitor.failures.are_allowed.get() {
+            shared.check_keys_supported(deadline).await?;
+        }
+
+        let result = match is_refused {
+            true => Err(Error::NoSpace),
+            false => self.any().propose(header.seal(&command), required_version, self.fence, deadline).await,
+        };
+        let reply = match result {
+            // The first command may have been applied before the disk was full.
+            Err(Error::NoSpace) => {
+                let question = Header { max_keys: 0, ..header }.seal(&[]);
+                let reply = self.any().propose(question, 1, self.fence, deadline).await?;
+                Some(reply).filter(|reply| reply != NO_ROOM).ok_or(Error::NoSpace)?
+            }
+            result => result?,
+        };
+        self.decode(limits.keys.check_reply(reply)?).await
+    }
+}
+
+impl NodeShared {
+    /// Fails if some member could not apply a command that has a key.
+    fn check_keys_supported(&self, deadline: Instant) -> BoxedFuture<'_, Result<()>> {
+        Box::pin(async move {
+            // This node may not have applied the gate yet.
+            let read = timeout_at(deadline, self.raft.read(|_| ())).await;
+            read.map_err(|_| Error::Unavailable("the cluster's version could not be read in time".into()))??;
+
+            if self.monitor.confirms() {
+                return Ok(());
+            }
+            Err(Error::Refused(format!(
+                "idempotency keys cannot be used yet: {NEEDS_NEW_RELEASE}, and with `switch_manually`, the version \
+                 must have been switched since"
+            )))
+        })
+    }
+}

@@ -1,0 +1,72 @@
+//! [`Trust`]: where the credentials of the peer port come from.
+
+use std::{env, fs, path::PathBuf};
+
+use quorate_transport_quic::{Credentials, Secret};
+
+use super::{is_blank, text_file, unquote};
+
+/// Holds the cluster's secret. It has no flag, which other users of the machine could see.
+pub const SECRET_VARIABLE: &str = "QUORATE_SECRET";
+
+/// A source of credentials.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Trust {
+    /// PEM files.
+    Certificates {
+        /// The authorities.
+        ca: PathBuf,
+        /// This host's chain.
+        cert: PathBuf,
+        /// Its private key.
+        key: PathBuf,
+    },
+    /// A file with the secrets.
+    SecretFile(PathBuf),
+    /// [`SECRET_VARIABLE`].
+    SecretVariable,
+}
+
+impl Trust {
+    /// Reads the credentials. The error names their source.
+    pub fn load(&self) -> Result<Credentials, String> {
+        let (source, text) = match self {
+            Self::Certificates { ca, cert, key } => {
+                return Credentials::load(cert, key, ca)
+                    .map_err(|error| format!("peer certificates: {error}"));
+            }
+            Self::SecretFile(path) => {
+                let source = path.display().to_string();
+                let text = text_file::read(path).map_err(|error| format!("can't read {source}: {error}"))?;
+                (source, text)
+            }
+            Self::SecretVariable => {
+                let text = env::var_os(SECRET_VARIABLE).unwrap_or_default();
+                (SECRET_VARIABLE.to_owned(), text.to_string_lossy().into_owned())
+            }
+        };
+        from_secrets(unquote(&text)).map_err(|why| format!("{source}: {why}"))
+    }
+
+    /// Returns what its files hold, so that a change can be noticed however they are replaced.
+    pub(crate) fn contents(&self) -> Vec<Option<Vec<u8>>> {
+        let files = match self {
+            Self::Certificates { ca, cert, key } => vec![ca, cert, key],
+            Self::SecretFile(path) => vec![path],
+            Self::SecretVariable => Vec::new(),
+        };
+        files.into_iter().map(|file| fs::read(file).ok()).collect()
+    }
+}
+
+/// Derives credentials from secrets that are separated by commas or whitespace.
+pub(crate) fn from_secrets(secrets: &str) -> Result<Credentials, String> {
+    let mut items: Vec<_> =
+        secrets.split(|c| c == ',' || is_blank(c)).filter(|item| !item.is_empty()).collect();
+    if items.is_empty() {
+        // Let the parser explain what a secret looks like.
+        items.push("");
+    }
+    let secrets = items.into_iter().map(str::parse).collect::<Result<Vec<Secret>, _>>();
+    Credentials::from_secrets(&secrets.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
+}

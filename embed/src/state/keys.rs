@@ -1,0 +1,115 @@
+//! The idempotency keys that a replica remembers (decision 60).
+
+#![allow(
+    unreachable_pub,
+    missing_debug_implementations,
+    reason = "`Replicate` needs these items, but does not export them"
+)]
+
+use std::collections::{BTreeSet, HashMap};
+
+use quorate_core::StateError;
+use smallvec::SmallVec;
+
+use crate::format::{hash::mix_bytes, keyed::KeyId};
+
+/// What a replica knows about a key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Remembered {
+    pub(crate) command_hash: u64,
+    /// The second of the clock's elapsed time from which the key counts as new.
+    pub(crate) expiry: u64,
+    pub(crate) reply: SmallVec<[u8; 16]>,
+}
+
+impl Remembered {
+    /// The reply is left out, because equal ones can have different encodings.
+    pub(crate) fn hash(&self, key: &KeyId) -> u64 {
+        mix_bytes(mix_bytes(self.command_hash, &self.expiry.to_le_bytes()), key)
+    }
+}
+
+/// Holds the keys: in memory, or in tables.
+pub trait KeyStore {
+    /// Includes the keys that have expired, until they are removed.
+    fn count(&self) -> u64;
+
+    fn get(&self, key: &KeyId) -> Result<Option<Remembered>, StateError>;
+
+    /// Adds a key that is absent.
+    fn insert(&mut self, key: KeyId, remembered: Remembered) -> Result<(), StateError>;
+
+    fn remove(&mut self, key: &KeyId, expiry: u64) -> Result<(), StateError>;
+
+    /// Removes the first `limit` keys that have expired at the second `now`.
+    fn remove_expired(&mut self, now: u64, limit: usize) -> Result<(), StateError>;
+}
+
+/// The keys in memory. It is `None` while there are none, so that it needs no memory then.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Keys(Option<Box<Maps>>);
+
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+struct Maps {
+    by_key: HashMap<KeyId, Remembered>,
+    by_expiry: BTreeSet<(u64, KeyId)>,
+    /// The sum of the keys' hashes.
+    hash: u64,
+}
+
+impl Keys {
+    pub(super) const NONE: Self = Self(None);
+
+    /// Returns 0 if there are no keys.
+    pub(super) fn hash(&self) -> u64 {
+        self.0.as_ref().map_or(0, |maps| maps.hash)
+    }
+
+    /// Returns the keys in the order of their expiry.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&KeyId, &Remembered)> {
+        self.0.iter().flat_map(|maps| maps.by_expiry.iter().map(|(_, key)| (key, &maps.by_key[key])))
+    }
+
+    pub(super) fn add(&mut self, key: KeyId, remembered: Remembered) {
+        let maps = self.0.get_or_insert_default();
+        maps.hash = maps.hash.wrapping_add(remembered.hash(&key));
+        maps.by_expiry.insert((remembered.expiry, key));
+        maps.by_key.insert(key, remembered);
+    }
+}
+
+impl KeyStore for Keys {
+    fn count(&self) -> u64 {
+        self.0.as_ref().map_or(0, |maps| maps.by_key.len() as u64)
+    }
+
+    fn get(&self, key: &KeyId) -> Result<Option<Remembered>, StateError> {
+        Ok(self.0.as_ref().and_then(|maps| maps.by_key.get(key)).cloned())
+    }
+
+    fn insert(&mut self, key: KeyId, remembered: Remembered) -> Result<(), StateError> {
+        self.add(key, remembered);
+        Ok(())
+    }
+
+    fn remove(&mut self, key: &KeyId, expiry: u64) -> Result<(), StateError> {
+        if let Some(maps) = &mut self.0
+            && let Some(removed) = maps.by_key.remove(key)
+        {
+            maps.by_expiry.remove(&(expiry, *key));
+            maps.hash = maps.hash.wrapping_sub(removed.hash(key));
+        }
+        self.0.take_if(|maps| maps.by_key.is_empty());
+        Ok(())
+    }
+
+    fn remove_expired(&mut self, now: u64, limit: usize) -> Result<(), StateError> {
+        for _ in 0..limit {
+            match self.0.as_ref().and_then(|maps| maps.by_expiry.first()) {
+                Some(&(expiry, key)) if expiry <= now => self.remove(&key, expiry)?,
+                Some(_) | None => break,
+            }
+        }
+        Ok(())
+    }
+}

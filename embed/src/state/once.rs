@@ -1,0 +1,107 @@
+//! Applies a command that has an idempotency key, or repeats its reply (decision 60).
+
+use quorate_core::StateError;
+
+use super::{
+    Typed,
+    adapter::Adapter as _,
+    keys::{KeyStore, Remembered},
+    run::Run,
+};
+use crate::{
+    format::{
+        codec,
+        keyed::{Header, NO_ROOM, REPLY_NOT_KEPT, REUSED},
+    },
+    problem::{Problem, ProblemKind},
+};
+
+/// The most keys that one entry removes. It exceeds what a batch can add. Part of the format.
+const EXPIRED_PER_ENTRY: usize = 2048;
+
+/// A larger reply is not remembered.
+pub(crate) const MAX_REPLY_BYTES: usize = 4 << 10;
+
+const MICROS_PER_SECOND: u64 = 1_000_000;
+
+impl<S: Typed> Run<'_, S> {
+    /// Like [`Run::command`], for a command that follows `header`.
+    pub(super) fn command_once(&mut self, header: Header, command: &[u8], out: Option<&mut Vec<u8>>) {
+        // A later caller needs the reply, even if nobody hears it now.
+        let mut unheard = Vec::new();
+        let out = out.unwrap_or(&mut unheard);
+
+        if self.answer_from_keys(header, out) != Some(false) {
+            // Replicas name a step by its position, also if they disagree about an earlier one.
+            self.steps += 1;
+            return;
+        }
+
+        let start = out.len();
+        self.run_command(command, Some(&mut *out));
+        if self.error.is_none() && !codec::had_no_effect(&out[start..]) {
+            self.remember(header, &out[start..]);
+        }
+    }
+
+    /// Appends the reply unless the command must run, and returns whether it has. Returns `None` after an error.
+    fn answer_from_keys(&mut self, header: Header, out: &mut Vec<u8>) -> Option<bool> {
+        let now = self.cx.timeline.clock().elapsed / MICROS_PER_SECOND;
+
+        // A tick must not remove keys, because replicas take the state to be unchanged after one that fires no timer.
+        if !std::mem::replace(&mut self.has_removed_keys, true) {
+            let count = self.with_keys(|keys| {
+                keys.remove_expired(now, EXPIRED_PER_ENTRY)?;
+                Ok(keys.count())
+            })?;
+            self.warn_if_nearly_full(count, header);
+        }
+
+        self.with_keys(|keys| {
+            match keys.get(&header.key)? {
+                Some(first) if first.expiry <= now => keys.remove(&header.key, first.expiry)?,
+                Some(first) => {
+                    let is_repeat = first.command_hash == header.command_hash;
+                    out.extend_from_slice(if is_repeat { &first.reply } else { REUSED });
+                    return Ok(true);
+                }
+                None => {}
+            }
+
+            // Forgetting a key early would apply its command twice.
+            let is_full = keys.count() >= header.max_keys.into();
+            if is_full {
+                out.extend_from_slice(NO_ROOM);
+            }
+            Ok(is_full)
+        })
+    }
+
+    fn remember(&mut self, header: Header, reply: &[u8]) {
+        let now = self.cx.timeline.clock().elapsed.div_ceil(MICROS_PER_SECOND);
+        let remembered = Remembered {
+            command_hash: header.command_hash,
+            expiry: now + u64::from(header.lifetime_seconds),
+            reply: if reply.len() <= MAX_REPLY_BYTES { reply } else { REPLY_NOT_KEPT }.into(),
+        };
+        self.with_keys(|keys| keys.insert(header.key, remembered));
+    }
+
+    /// Returns `None` if the replica must stop.
+    fn with_keys<T>(&mut self, work: impl FnOnce(&mut dyn KeyStore) -> Result<T, StateError>) -> Option<T> {
+        if self.error.is_some() {
+            return None;
+        }
+        let result = S::PrivateAdapter::with_keys(self.state, &mut self.cx.timeline.keys, work);
+        result.map_err(|why| *self.error = Some(why)).ok()
+    }
+
+    fn warn_if_nearly_full(&self, count: u64, header: Header) {
+        let limit = u64::from(header.max_keys);
+        let Some(sinks) = self.sinks.filter(|_| limit > 0 && count * 5 >= limit * 4) else { return };
+
+        let what = format!("the cluster has had {count} idempotency keys, and refuses new ones at {limit}");
+        let advice = "Raise their number or shorten their lifetime, with `Builder::remember_keys`";
+        sinks.monitor.problems.note("keys", Problem::new(ProblemKind::Keys, what, advice));
+    }
+}
