@@ -2,6 +2,7 @@
 //! QUIC transport with mutual TLS. The leader proposes from a configurable number of tasks.
 
 mod context;
+mod keys;
 mod machine;
 mod node;
 mod overhead;
@@ -48,6 +49,9 @@ struct Args {
     /// Measure the rate with ten panics a second, and the pause after a panic in a large state
     #[arg(long, conflicts_with_all = ["json", "overhead", "context"])]
     panics: bool,
+    /// Compare `propose_once` with `propose`, in memory and on tables
+    #[arg(long, conflicts_with_all = ["json", "overhead", "context", "panics"])]
+    keys: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -71,10 +75,12 @@ struct Place {
 enum Api {
     Runtime,
     App,
+    AppWithKeys,
     Baseline,
     Service,
     Rows,
     Tables,
+    TablesWithKeys,
 }
 
 /// What it is to do. Each is answered with a line.
@@ -160,6 +166,9 @@ pub fn main() -> Result<()> {
     }
     if args.panics {
         return panics::run(&args, dir);
+    }
+    if args.keys {
+        return keys::run(&args, dir);
     }
     let report = run(&args, dir)?;
     if args.json {

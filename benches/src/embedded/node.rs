@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use super::{
     Api, CLUSTER, Load, Place, Step, Used, What,
     context::{Baseline, Command, Watchdog},
+    keys,
     machine::Count,
     panics::{self, OnTables, Rows},
 };
@@ -29,10 +30,12 @@ use crate::part;
 enum Node {
     Runtime(runtime::Node<Count>),
     App(quorate::Node<Count>),
+    AppWithKeys(quorate::Node<Count>),
     Baseline(quorate::Node<Baseline>),
     Service(quorate::Node<Watchdog>),
     Rows(quorate::Node<Rows>),
     Tables(quorate::Node<Tables<OnTables>>),
+    TablesWithKeys(quorate::Node<Tables<OnTables>>),
 }
 
 impl Node {
@@ -40,6 +43,10 @@ impl Node {
         match self {
             Self::Runtime(node) => drop(node.propose(command).await?),
             Self::App(node) => node.propose(command).await?,
+            Self::AppWithKeys(node) => node.propose_once(keys::next(), command).await?,
+            Self::TablesWithKeys(node) => {
+                drop(node.propose_once(keys::next(), panics::Command::Write(command)).await?)
+            }
             Self::Baseline(node) => node.propose(Command::Feed(command)).await?,
             Self::Service(node) => node.propose(Command::Feed(command)).await?,
             Self::Rows(_) | Self::Tables(_) => self.change_rows(panics::Command::Write(command)).await?,
@@ -88,22 +95,22 @@ impl Node {
     async fn status(&self) -> Result<NodeStatus> {
         Ok(match self {
             Self::Runtime(node) => node.status().await?,
-            Self::App(node) => node.raft().status().await?,
+            Self::App(node) | Self::AppWithKeys(node) => node.raft().status().await?,
             Self::Baseline(node) => node.raft().status().await?,
             Self::Service(node) => node.raft().status().await?,
             Self::Rows(node) => node.raft().status().await?,
-            Self::Tables(node) => node.raft().status().await?,
+            Self::Tables(node) | Self::TablesWithKeys(node) => node.raft().status().await?,
         })
     }
 
     async fn shutdown(&self) {
         match self {
             Self::Runtime(node) => node.shutdown().await,
-            Self::App(node) => node.shutdown().await,
+            Self::App(node) | Self::AppWithKeys(node) => node.shutdown().await,
             Self::Baseline(node) => node.shutdown().await,
             Self::Service(node) => node.shutdown().await,
             Self::Rows(node) => node.shutdown().await,
-            Self::Tables(node) => node.shutdown().await,
+            Self::Tables(node) | Self::TablesWithKeys(node) => node.shutdown().await,
         }
     }
 }
@@ -117,6 +124,8 @@ async fn serve(place: &Place) -> Result<()> {
     let node = match place.api {
         Api::Runtime => Node::Runtime(start_runtime(place).await?),
         Api::App => Node::App(builder(place)?.start(Count(0)).await?),
+        Api::AppWithKeys => Node::AppWithKeys(builder(place)?.start(Count(0)).await?),
+        Api::TablesWithKeys => Node::TablesWithKeys(builder(place)?.start_tables().await?),
         Api::Baseline => Node::Baseline(builder(place)?.start(Baseline::default()).await?),
         Api::Service => Node::Service(builder(place)?.start(Watchdog::default()).await?),
         Api::Rows => Node::Rows(builder(place)?.start(Rows::default()).await?),
@@ -170,6 +179,7 @@ fn builder(place: &Place) -> Result<quorate::Builder> {
         .advertise(own.to_string())
         .peers(place.peers.iter().map(|(_, address)| address.to_string()))
         .secret(&place.secret)
+        .remember_keys(keys::LIFETIME, keys::MAX_KEYS)
         .config(|config| config.lease_reads = true);
     Ok(builder)
 }

@@ -26,6 +26,7 @@ const EMBED_WORKLOADS: &[&str] = &[
     "lasting",
     "timers",
     "tables",
+    "effects",
     "server",
 ];
 

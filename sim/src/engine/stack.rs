@@ -41,6 +41,7 @@ impl Stack {
                     | "rollback"
                     | "timers"
                     | "tables"
+                    | "effects"
                     | "server"
             )
         );

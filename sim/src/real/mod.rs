@@ -29,6 +29,7 @@ pub(crate) fn run(options: &Options, custom: &Custom, trace: Trace) -> (Result<R
         (Some(application), _) => return formation::service::run(options, trace, |_| application.clone()),
         (None, Some("timers")) => return formation::service::run(options, trace, formation::service::alarms),
         (None, Some("tables")) => return formation::service::run(options, trace, formation::service::ledger),
+        (None, Some("effects")) => return formation::service::run(options, trace, formation::service::shop),
         #[cfg(feature = "server")]
         (None, Some("server")) => return formation::server::run(options, trace),
         (

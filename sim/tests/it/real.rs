@@ -116,6 +116,12 @@ fn tables_are_reproducible_and_reach_their_paths() {
 }
 
 #[test]
+fn effects_are_reproducible_and_reach_their_paths() {
+    let counts = ["repeats answered by key", "keys used again after their lifetime", "items delivered again"];
+    check_workload("effects", Options::new(0), 4, counts);
+}
+
+#[test]
 fn the_server_is_reproducible_and_reaches_its_paths() {
     let counts = ["locks acquired", "events watched", "client connections broken"];
     check_workload("server", short(0), 3, counts);

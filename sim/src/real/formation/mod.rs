@@ -16,7 +16,7 @@
 //! | `till`, `brittle` | the applications of `rollback`, and their faulty releases |
 //! | `lab` | runs copies of the hosts' directories at other addresses |
 //! | `splits` | omits peers and restores backups, and checks that one cluster remains |
-//! | `service` | runs a user's service, or the `timers` or `tables` workload, on the same hosts |
+//! | `service` | runs a user's service, or the `timers`, `tables` or `effects` workload, on the same hosts |
 //! | `server` | runs the coordination server on them, with clients |
 //! | `logs` | copies the nodes' log messages into the trace |
 

@@ -319,10 +319,11 @@ impl<S: Typed<Command: Debug, Reply: Debug, Event: Debug, State: Debug>> AppBuil
             last.outcomes.clone_from(&self.inherited_outcomes);
         }
         let last: Arc<dyn AnyProgram> = Arc::new(last);
-        Ok(match self.previous.clone() {
-            Some(first) => Application { tests_clocks: false, first, second: Some(last) },
-            None => Application { tests_clocks: false, first: last, second: None },
-        })
+        let (first, second) = match self.previous.clone() {
+            Some(first) => (first, Some(last)),
+            None => (last, None),
+        };
+        Ok(Application { first, second, tests_clocks: false, key_lifetime: None })
     }
 }
 

@@ -9,8 +9,10 @@
 //! | `fuzz` | drives two replicas from arbitrary bytes, without a cluster |
 //! | `timers` | the built-in service, which checks timers, events and fences |
 //! | `tables` | the built-in service that checks tables |
+//! | `effects` | the built-in service that checks idempotency keys, calendar timers and the outbox |
 
 mod builder;
+mod effects;
 mod fuzz;
 mod journal;
 mod kind;
@@ -18,7 +20,10 @@ mod program;
 mod tables;
 mod timers;
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use super::{
     PATIENCE,
@@ -39,7 +44,7 @@ use program::{AnyProgram, Site};
 
 pub use builder::AppBuilder;
 pub(crate) use builder::Settings;
-pub(in crate::real) use {tables::ledger, timers::alarms};
+pub(in crate::real) use {effects::shop, tables::ledger, timers::alarms};
 
 /// The number of clients that run at once.
 const CLIENTS: usize = 3;
@@ -57,6 +62,8 @@ pub(crate) struct Application {
     second: Option<Arc<dyn AnyProgram>>,
     /// Whether this is the `timers` workload.
     tests_clocks: bool,
+    /// Replaces the default lifetime of idempotency keys.
+    key_lifetime: Option<Duration>,
 }
 
 impl Application {
@@ -86,7 +93,11 @@ pub(in crate::real) fn run(
 async fn play(run: Arc<Run>, plan: Plan, application: Application, journal: Arc<Journal>) {
     run.note(|| format!("{plan:?}"));
     let (programs, shared_run) = (application.clone(), run.clone());
-    let launch = move |builder, release, slot, process| {
+    let launch = move |builder: quorate::Builder, release, slot, process| {
+        let builder = match programs.key_lifetime {
+            Some(lifetime) => builder.remember_keys(lifetime, u32::MAX),
+            None => builder,
+        };
         let site = Site { run: shared_run.clone(), journal: journal.clone(), release, slot, process };
         programs.program(release).clone().start(builder, site)
     };

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate::{
-    Builder, Error, Node, Replicate, Typed,
+    Builder, Node, Replicate, Typed,
     simulation::{self, Cause, Effect, Observer},
 };
 use quorate_core::LogId;
@@ -197,7 +197,7 @@ pub(super) async fn while_leader<S: Typed>(
         async move {
             let result = outcome.await;
             if let Err(error) = &result
-                && !is_caused_by_faults(error)
+                && !error.is_transient()
             {
                 let _run_has_ended = report.send(error.clone());
             }
@@ -211,18 +211,6 @@ pub(super) async fn while_leader<S: Typed>(
     }
 }
 
-const fn is_caused_by_faults(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::Unavailable(_)
-            | Error::Unknown(_)
-            | Error::Stopped(_)
-            | Error::Deposed
-            | Error::NoSpace
-            | Error::NeedsVersion { .. }
-    )
-}
-
 /// Runs a client or a task, and fails the run if it panics or gets an error that no fault explains. Returns whether it
 /// succeeded.
 pub(super) async fn supervise(run: &Run, label: &str, mut routine: Outcome) -> bool {
@@ -232,7 +220,7 @@ pub(super) async fn supervise(run: &Run, label: &str, mut routine: Outcome) -> b
     });
     match caught.await {
         Ok(Ok(())) => return true,
-        Ok(Err(error)) if is_caused_by_faults(&error) => run.note(|| format!("{label} gives up: {error}")),
+        Ok(Err(error)) if error.is_transient() => run.note(|| format!("{label} gives up: {error}")),
         Ok(Err(error)) => run.fail("client", format!("{label} failed: {error}")),
         Err(message) => {
             let lines: Vec<String> = message.lines().map(printable).collect();

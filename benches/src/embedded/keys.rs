@@ -1,0 +1,39 @@
+//! Measures what an idempotency key costs: `propose_once` with a new key each time, against `propose`.
+
+use std::{
+    path::Path,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
+
+use anyhow::Result;
+
+use super::{
+    Api, Args,
+    overhead::{Contender, race},
+};
+
+/// The default of an hour allows only a few hundred keys a second. With this one, a run also pays for their expiry.
+pub(super) const LIFETIME: Duration = Duration::from_secs(5);
+pub(super) const MAX_KEYS: u32 = 1_000_000;
+
+/// Returns a new key that is as long as a UUID.
+pub(super) fn next() -> [u8; 36] {
+    static COUNT: AtomicU64 = AtomicU64::new(0);
+
+    let mut key = [b'-'; 36];
+    key[..8].copy_from_slice(&COUNT.fetch_add(1, Relaxed).to_le_bytes());
+    key[8..12].copy_from_slice(&std::process::id().to_le_bytes());
+    key
+}
+
+pub(super) fn run(args: &Args, dir: &Path) -> Result<()> {
+    for pair in [
+        [("App", Api::App), ("App with keys", Api::AppWithKeys)],
+        [("Tables", Api::Tables), ("Tables with keys", Api::TablesWithKeys)],
+    ] {
+        let contenders = pair.into_iter().map(|(name, api)| Contender::start(name, api, dir));
+        race(args, contenders.collect::<Result<_>>()?)?;
+    }
+    Ok(())
+}
