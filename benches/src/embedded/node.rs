@@ -45,7 +45,7 @@ impl Node {
             Self::App(node) => node.propose(command).await?,
             Self::AppWithKeys(node) => node.propose_once(keys::next(), command).await?,
             Self::TablesWithKeys(node) => {
-                drop(node.propose_once(keys::next(), panics::Command::Write(command)).await?)
+                let _reply = node.propose_once(keys::next(), panics::Command::Write(command)).await?;
             }
             Self::Baseline(node) => node.propose(Command::Feed(command)).await?,
             Self::Service(node) => node.propose(Command::Feed(command)).await?,
