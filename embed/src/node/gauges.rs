@@ -20,16 +20,26 @@ impl NodeShared {
     /// Never returns.
     pub(super) async fn publish_gauges(&self) {
         let node = self.raft.id();
-        let problems = register("quorate_app_problems", "Problems in this node's status.", node);
+        let problems = Problems(register("quorate_app_problems", "Problems in this node's status.", node));
         let version = register("quorate_app_version", "Version of the application's state.", node);
         let timers = register("quorate_app_timers", "Pending timers.", node);
 
         loop {
-            problems.set(self.problems().await.len() as f64);
+            let is_starting = !self.has_started.get();
+            problems.0.set((self.problems().await.len() + usize::from(is_starting)) as f64);
             version.set(self.monitor.version());
             timers.set(self.monitor.stopwatch.pending_timers() as f64);
             sleep(INTERVAL).await;
         }
+    }
+}
+
+/// A node that has stopped has that one problem, for as long as its process serves the metrics.
+struct Problems(Gauge);
+
+impl Drop for Problems {
+    fn drop(&mut self) {
+        self.0.set(1);
     }
 }
 
@@ -44,10 +54,6 @@ impl GaugeShare {
         let gauge =
             register("quorate_app_outbox_items", "Items in the outboxes that this node delivers.", node);
         Self { gauge, value: 0 }
-    }
-
-    pub(super) const fn value(&self) -> u64 {
-        self.value
     }
 
     pub(super) fn set(&mut self, value: u64) {

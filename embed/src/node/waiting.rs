@@ -1,9 +1,15 @@
 //! [`Node::wait_for`]: waits for a condition of the state.
 
+use std::sync::{Arc, Mutex, PoisonError};
+
 use quorate_runtime_tokio::Consistency;
+use tokio::time::sleep;
 
 use super::Node;
-use crate::{error::Result, state::Replicate};
+use crate::{
+    error::{Error, Result},
+    state::Replicate,
+};
 
 impl<S: Replicate> Node<S> {
     /// Waits until `find` returns something for the state. It runs first as a [read](Node::read), and then whenever this
@@ -38,17 +44,27 @@ impl<S: Replicate> Node<S> {
     pub(super) async fn wait_from<R: Send + 'static>(
         &self,
         mut consistency: Consistency,
-        mut find: impl FnMut(&S::State) -> Option<R> + Send + 'static,
+        find: impl FnMut(&S::State) -> Option<R> + Send + 'static,
     ) -> Result<R> {
+        // A read that fails drops its closure.
+        let find = Arc::new(Mutex::new(find));
+        let mut has_run = false;
         loop {
             // Before the read, so that no entry in between is missed.
             let applied = self.shared().monitor.applied.notified();
 
-            let read = move |state: &S::State| find(state).ok_or(find);
-            find = match self.read_decided(consistency, read, Self::begin_read).await?.finish().await? {
-                Ok(found) => return Ok(found),
-                Err(find) => find,
-            };
+            let find = find.clone();
+            let find = move |state: &S::State| find.lock().unwrap_or_else(PoisonError::into_inner)(state);
+            let read = async { self.read_decided(consistency, find, Self::begin_read).await?.finish().await };
+            match read.await {
+                Ok(Some(found)) => return Ok(found),
+                Ok(None) => has_run = true,
+                Err(Error::Unavailable(_)) if has_run => {
+                    sleep(self.shared().policy.tick).await;
+                    continue;
+                }
+                Err(error) => return Err(error),
+            }
 
             tokio::select! {
                 biased;

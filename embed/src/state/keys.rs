@@ -36,6 +36,9 @@ pub trait KeyStore {
 
     fn get(&self, key: &KeyId) -> Result<Option<Remembered>, StateError>;
 
+    /// Tells whether the commands that run from now on will add a key.
+    fn set_adding(&mut self, _is_adding: bool) {}
+
     /// Adds a key that is absent.
     fn insert(&mut self, key: KeyId, remembered: Remembered) -> Result<(), StateError>;
 

@@ -49,6 +49,7 @@ pub use events::{Events, Gap};
 pub use memory::Machine;
 pub(crate) use monitor::{Flag, Monitor};
 pub(crate) use once::MAX_REPLY_BYTES;
+pub(crate) use outbox::Extent;
 pub use outbox::{Outbox, Pending};
 pub use plain::Plain;
 pub use replicate::{Replicate, Typed};

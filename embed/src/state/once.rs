@@ -38,7 +38,10 @@ impl<S: Typed> Run<'_, S> {
         }
 
         let start = out.len();
+        self.set_adding_key(true);
         self.run_command(command, Some(&mut *out));
+        self.set_adding_key(false);
+
         if self.error.is_none() && !codec::had_no_effect(&out[start..]) {
             self.remember(header, &out[start..]);
         }
@@ -75,6 +78,13 @@ impl<S: Typed> Run<'_, S> {
             }
             Ok(is_full)
         })
+    }
+
+    fn set_adding_key(&mut self, is_adding: bool) {
+        self.with_keys(|keys| {
+            keys.set_adding(is_adding);
+            Ok(())
+        });
     }
 
     fn remember(&mut self, header: Header, reply: &[u8]) {

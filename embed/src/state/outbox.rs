@@ -28,6 +28,11 @@ impl<T> Outbox<T> {
         }
     }
 
+    /// Removes all items. Use it instead of a new outbox, which would give the same ids to other items.
+    pub fn clear(&mut self) {
+        self.items.clear();
+    }
+
     /// Returns the number of items.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -45,7 +50,8 @@ impl<T> Outbox<T> {
     where
         T: Clone,
     {
-        Pending::new(self.len() as u64, |ids| self.items.range(ids).map(|(id, item)| (*id, item.clone())))
+        let extent = Extent { len: self.len() as u64, last_id: self.last_id };
+        Pending::new(extent, |ids| self.items.range(ids).map(|(id, item)| (*id, item.clone())))
     }
 }
 
@@ -55,22 +61,29 @@ impl<T> Default for Outbox<T> {
     }
 }
 
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Extent {
+    pub(crate) len: u64,
+    /// The id of the newest item that the outbox has ever had, or 0.
+    pub(crate) last_id: u64,
+}
+
 type Items<'a, T> = Box<dyn Iterator<Item = (u64, T)> + 'a>;
 
 /// The items of an outbox, for [`Node::deliver`](crate::Node::deliver). You can also iterate over it, which yields each
 /// item with its id.
 #[must_use = "it reads nothing unless it is iterated"]
 pub struct Pending<'a, T> {
-    pub(crate) len: u64,
+    pub(crate) extent: Extent,
     read: Box<dyn FnOnce(RangeInclusive<u64>) -> Items<'a, T> + 'a>,
 }
 
 impl<'a, T> Pending<'a, T> {
-    pub(crate) fn new<I>(len: u64, read: impl FnOnce(RangeInclusive<u64>) -> I + 'a) -> Self
+    pub(crate) fn new<I>(extent: Extent, read: impl FnOnce(RangeInclusive<u64>) -> I + 'a) -> Self
     where
         I: Iterator<Item = (u64, T)> + 'a,
     {
-        Self { len, read: Box::new(|ids| Box::new(read(ids))) }
+        Self { extent, read: Box::new(|ids| Box::new(read(ids))) }
     }
 
     pub(crate) fn range(self, ids: RangeInclusive<u64>) -> Items<'a, T> {

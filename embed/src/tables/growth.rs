@@ -24,6 +24,10 @@ impl Growth {
         self.has_removed |= old.is_some() && new.is_none();
     }
 
+    pub(super) const fn has_dropped(&self) -> bool {
+        self.dropped > 0
+    }
+
     /// Returns whether the command may keep its changes.
     pub(super) const fn is_allowed(&self) -> bool {
         // An overwritten row keeps its space until the next fold, so a stream of overwrites would use up the reserve.

@@ -8,7 +8,7 @@ use super::{
     AnyTable, Table, Tx, View,
     table::{Schema, sealed::HasSchema},
 };
-use crate::state::Pending;
+use crate::state::{Extent, Pending};
 
 /// The key of the row that holds the last id. It stays when the outbox is empty, so that no id is used twice.
 const LAST_ID: u64 = 0;
@@ -34,6 +34,10 @@ enum Row<T> {
 ///
 /// RECEIPTS.remove(&mut tx, [id]);
 /// assert!(RECEIPTS.is_empty(&tx));
+///
+/// RECEIPTS.push(&mut tx, "bob".into());
+/// RECEIPTS.clear(&mut tx);
+/// assert_eq!((RECEIPTS.len(&tx), RECEIPTS.push(&mut tx, "eve".into())), (0, 3));
 /// ```
 ///
 /// Deliver it with `node.deliver(|view| RECEIPTS.pending(view), Command::Delivered, send)`.
@@ -48,10 +52,7 @@ impl<T: Serialize + DeserializeOwned> OutboxTable<T> {
 
     /// Adds an item, and returns its id.
     pub fn push(self, tx: &mut Tx, item: T) -> u64 {
-        let id = match tx.get(self.0, LAST_ID) {
-            Some(Row::LastId(last)) => last + 1,
-            Some(Row::Item(_)) | None => 1,
-        };
+        let id = self.last_id(tx) + 1;
         tx.insert(self.0, LAST_ID, Row::LastId(id));
         tx.insert(self.0, id, Row::Item(item));
         id
@@ -62,6 +63,11 @@ impl<T: Serialize + DeserializeOwned> OutboxTable<T> {
         for id in ids.into_iter().filter(|id| *id != LAST_ID) {
             tx.remove(self.0, id);
         }
+    }
+
+    /// Removes all items. Their ids are not used again.
+    pub fn clear(self, tx: &mut Tx) {
+        tx.remove_range(self.0, LAST_ID + 1..);
     }
 
     /// Returns the number of items.
@@ -81,12 +87,19 @@ impl<T: Serialize + DeserializeOwned> OutboxTable<T> {
     where
         T: 'a,
     {
-        Pending::new(self.len(view), move |ids| {
+        Pending::new(Extent { len: self.len(view), last_id: self.last_id(view) }, move |ids| {
             view.range(self.0, ids).filter_map(|(id, row)| match row {
                 Row::Item(item) => Some((id, item)),
                 Row::LastId(_) => None,
             })
         })
+    }
+
+    fn last_id(self, view: &View) -> u64 {
+        match view.get(self.0, LAST_ID) {
+            Some(Row::LastId(last)) => last,
+            Some(Row::Item(_)) | None => 0,
+        }
     }
 }
 

@@ -39,7 +39,7 @@ fn damaged() -> Damaged {
 }
 
 impl Tx {
-    /// Runs writes that belong to no command. A full disk does not refuse them, because their number is limited.
+    /// Runs writes that belong to no command. A full disk refuses the command instead.
     fn write_keys(
         &mut self,
         write: impl FnOnce(&mut Self) -> Result<(), StateError>,
@@ -77,6 +77,10 @@ impl KeyStore for Tx {
         let command_hash = rest.try_get_u64_le().map_err(|_| damaged())?;
         let expiry = rest.try_get_u64_le().map_err(|_| damaged())?;
         Ok(Some(Remembered { command_hash, expiry, reply: rest.into() }))
+    }
+
+    fn set_adding(&mut self, is_adding: bool) {
+        self.rules.adds_key = is_adding;
     }
 
     fn insert(&mut self, key: KeyId, remembered: Remembered) -> Result<(), StateError> {

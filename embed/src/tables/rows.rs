@@ -18,6 +18,7 @@ use super::{
 use crate::{
     env::StateDir,
     error::Stopped,
+    format::codec::Declined,
     state::{
         Context, Engine, Export, Flag,
         disk::{Check, Managed, Rejected, Settings, Upkeep, Usage},
@@ -114,6 +115,14 @@ impl<S: TableService> Rows<S> {
     }
 }
 
+/// Returns whether the application or an index has refused a command, which has then changed nothing.
+fn is_refusal<T, E>(result: &Result<Result<T, E>, StateError>) -> bool {
+    match result {
+        Ok(reply) => reply.is_err(),
+        Err(error) => matches!(error.downcast_ref(), Some(Rejected::Declined(_))),
+    }
+}
+
 impl<S: TableService> Engine for Rows<S> {
     type Command = S::Command;
     type Reply = Result<S::Reply, S::Error>;
@@ -129,7 +138,10 @@ impl<S: TableService> Engine for Rows<S> {
         self.tx.view.version = Some(cx.version());
 
         let mut context = cx.begin_recorded();
-        let result = self.run(|tx| S::apply(tx, command, cx));
+        let mut result = self.run(|tx| S::apply(tx, command, cx));
+        if self.tx.rules.must_free_space() && is_refusal(&result) {
+            result = Err(Rejected::Declined(Declined::NoSpace).into());
+        }
         cx.end_recorded(matches!(result, Ok(Ok(_))), &mut context);
 
         match &result {

@@ -70,6 +70,15 @@ pub(super) struct Rules {
     pub(super) is_past_gate: bool,
     /// A voter's disk is nearly full.
     pub(super) refuses_growth: bool,
+    /// The command has an idempotency key, whose rows will follow its own.
+    pub(super) adds_key: bool,
+}
+
+impl Rules {
+    /// Commands that change nothing would otherwise use up a full disk's reserve with their keys.
+    pub(super) const fn must_free_space(self) -> bool {
+        self.refuses_growth && self.adds_key
+    }
 }
 
 enum Undo {
@@ -355,7 +364,9 @@ impl Tx {
                 "it has caught a panic in the middle of a write to a table"
             )));
         }
-        if self.rules.refuses_growth && !self.growth.is_allowed() {
+
+        let has_grown = self.rules.refuses_growth && !self.growth.is_allowed();
+        if has_grown || (self.rules.must_free_space() && !self.growth.has_dropped()) {
             return Err(Rejected::Declined(Declined::NoSpace).into());
         }
         Ok(())

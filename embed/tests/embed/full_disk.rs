@@ -52,6 +52,10 @@ enum Command {
     Store(usize, Option<u64>),
     /// Removes these, and counts the calls.
     Remove(Vec<u64>),
+    /// Changes nothing.
+    Look {
+        is_refused: bool,
+    },
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -64,7 +68,7 @@ impl App for InMemory {
     fn apply(&mut self, command: Command) {
         match command {
             Command::Add(number) | Command::AddLater(number) => self.0.push(number),
-            Command::Fill | Command::Store(..) => {}
+            Command::Fill | Command::Store(..) | Command::Look { .. } => {}
             Command::Remove(numbers) => self.0.retain(|number| !numbers.contains(number)),
         }
     }
@@ -90,6 +94,7 @@ impl TableService for InTables {
             Command::Add(number) => tx.insert(NUMBERS, number, ()),
             Command::AddLater(number) => _ = cx.schedule(Duration::from_secs(20), Command::Add(number)),
             Command::Fill => tx.insert(Table::<(), String>::new("filler"), (), "x".repeat(2 << 20)),
+            Command::Look { is_refused } => return if is_refused { Err(()) } else { Ok(()) },
             Command::Store(len, number) => {
                 number.inspect(|number| _ = tx.remove(NUMBERS, number));
                 tx.insert(Table::<(), String>::new("text"), (), "x".repeat(len));
@@ -261,4 +266,23 @@ async fn a_repeat_gets_its_reply_while_new_keys_are_refused() {
     until(async || !is_refusing(node).await).await;
     node.propose_once("during", Command::Add(2)).await.unwrap();
     assert_eq!(node.read(|state| state.0.clone()).await.unwrap(), [1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tables_take_a_new_key_only_with_a_command_that_frees_space() {
+    let disks = Disks::new();
+    let measured = disks.clone();
+    let start = move |builder, position| measured.attach(builder, position).start_tables::<InTables>();
+    let cluster = Cluster::start_with(3, start).await.unwrap();
+    let node = cluster.node(0);
+    node.propose(Command::Add(1)).await.unwrap().unwrap();
+    node.propose(Command::Remove(Vec::new())).await.unwrap().unwrap();
+
+    disks.set(1, 100);
+    until(async || is_refusing(node).await).await;
+    for is_refused in [false, true] {
+        assert!(matches!(node.propose_once("key", Command::Look { is_refused }).await, Err(Error::NoSpace)));
+        assert_eq!(node.propose(Command::Look { is_refused }).await.unwrap().is_err(), is_refused);
+    }
+    node.propose_once("key", Command::Remove(vec![1])).await.unwrap().unwrap();
 }

@@ -38,6 +38,7 @@ enum Command {
     Send(Letter, usize),
     Delivered(Vec<u64>),
     Ignored(Vec<u64>),
+    Replace,
 }
 
 impl App for Post {
@@ -49,6 +50,7 @@ impl App for Post {
             Command::Send(letter, count) => (0..count).for_each(|_| _ = self.0.push(letter)),
             Command::Delivered(ids) => self.0.remove(ids),
             Command::Ignored(_) => {}
+            Command::Replace => self.0 = Outbox::default(),
         }
     }
 }
@@ -90,6 +92,9 @@ async fn start(configure: fn(Delivery) -> Delivery) -> (Cluster<Post>, Attempts)
     for position in 0..3 {
         tokio::spawn(configure(attempts.delivery(cluster.node(position), Command::Delivered)));
     }
+
+    // Items that are older than the leader's task get only half of the slots.
+    sleep(5 * SECOND).await;
     (cluster, attempts)
 }
 
@@ -158,6 +163,47 @@ async fn a_new_leader_repeats_an_item_with_its_id() {
     cluster.partition([leader]);
     until_left(cluster.node(cluster.leader().await), 0).await;
     assert_eq!(attempts.ids(), [1, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_that_hangs_does_not_delay_new_items_on_a_new_leader() {
+    let (cluster, attempts) = start(|delivery| delivery.concurrency(4)).await;
+    let leader = cluster.leader().await;
+    cluster.node(leader).propose(Command::Send(Letter::Hangs, 100)).await.unwrap();
+    until(async || attempts.ids().len() == 4).await;
+
+    cluster.partition([leader]);
+    let leader = cluster.node(cluster.leader().await);
+    until(async || attempts.times_of(1).len() == 2).await;
+
+    let began = Instant::now();
+    leader.propose(Command::Send(Letter::Good, 1)).await.unwrap();
+    until_left(leader, 100).await;
+    assert!(began.elapsed() < 2 * SECOND, "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn removals_fit_a_small_limit_on_commands() {
+    let start = |builder: quorate::Builder, _| builder.max_command_bytes(1024).start(Post::default());
+    let cluster = Cluster::start_with(1, start).await.unwrap();
+    tokio::spawn(Attempts::default().delivery(cluster.node(0), Command::Delivered).concurrency(4000));
+
+    cluster.node(0).propose(Command::Send(Letter::Good, 2000)).await.unwrap();
+    until_left(cluster.node(0), 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replaced_outbox_is_reported_and_delivered() {
+    let (cluster, attempts) = start(|delivery| delivery).await;
+    let leader = cluster.node(cluster.leader().await);
+    leader.propose(Command::Send(Letter::Good, 2)).await.unwrap();
+    until_left(leader, 0).await;
+
+    leader.propose(Command::Replace).await.unwrap();
+    leader.propose(Command::Send(Letter::Good, 1)).await.unwrap();
+    until_left(leader, 0).await;
+    assert_eq!(attempts.ids(), [1, 2, 1]);
+    assert!(leader.status().await.problem.unwrap().contains("`clear`"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,11 +1,10 @@
 //! Delivers the items of one outbox during one leadership.
 //!
-//! Four loops run side by side: for first attempts, for retries, to remove delivered items, and for the gauge. What
-//! they know is not replicated, so the next leader begins with every item that the outbox still has.
+//! Five loops run side by side: for new items, for those of earlier leaders, for retries, to remove delivered items, and
+//! to watch the outbox. What they know is not replicated, so the next leader begins with every item that is still there.
 
 use std::{
     collections::BTreeSet,
-    convert::Infallible,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -21,12 +20,13 @@ use tracing::warn;
 use super::Options;
 use crate::{
     env::BoxedFuture,
-    error::Result,
+    error::{Error, Result},
     node::{
         gauges::{self, GaugeShare},
         shared::NodeShared,
     },
     problem::{Problem, ProblemKind, catch_future},
+    state::Extent,
 };
 
 /// The most ids in one command. No more delivered items wait for the next one, which limits what a new leader repeats.
@@ -52,8 +52,7 @@ pub(super) trait Source: Send + Sync {
     /// Returns `None` if the item has been removed.
     fn item(&self, id: u64) -> BoxedFuture<'_, Result<Option<Attempt>>>;
 
-    /// Waits until the number of items differs from the `known` one, and returns it.
-    fn wait_for_other_len(&self, known: u64) -> BoxedFuture<'_, Result<u64>>;
+    fn wait_for_other_extent(&self, known: Option<Extent>) -> BoxedFuture<'_, Result<Extent>>;
 
     fn remove(&self, ids: Vec<u64>) -> BoxedFuture<'_, Result<()>>;
 }
@@ -71,24 +70,27 @@ struct Courier {
     options: Options,
     /// One for each attempt that may run. It is fair, so first attempts and retries take turns.
     slots: Arc<Semaphore>,
+    /// Half as many, for the items that may have failed before. Those that hang must leave slots for new ones.
+    retry_slots: Arc<Semaphore>,
     retries: Mutex<BTreeSet<Retry>>,
     retry_added: Notify,
     delivered: mpsc::Sender<u64>,
     logged_at: Mutex<Option<Instant>>,
 }
 
-/// Never returns. Dropping it cancels the running attempts.
+/// Returns only if it must begin again. Dropping it cancels the running attempts.
 pub(super) fn run(
     source: Box<dyn Source>,
     node: Arc<NodeShared>,
     options: Options,
-) -> BoxFuture<Result<(), Infallible>> {
+) -> BoxFuture<Result<(), String>> {
     let (delivered, to_remove) = mpsc::channel(MAX_REMOVALS);
     let courier = Arc::new(Courier {
         source,
         node,
         options,
         slots: Arc::new(Semaphore::new(options.concurrency)),
+        retry_slots: Arc::new(Semaphore::new((options.concurrency / 2).max(1))),
         retries: Mutex::default(),
         retry_added: Notify::new(),
         delivered,
@@ -96,20 +98,26 @@ pub(super) fn run(
     });
 
     Box::pin(async move {
-        tokio::join!(
-            courier.send_new(),
-            courier.send_again(),
-            courier.remove_delivered(to_remove),
-            courier.count_items()
-        );
-        Ok(())
+        let found = courier.insist("read", || courier.source.wait_for_other_extent(None)).await;
+        let work = async {
+            tokio::join!(
+                courier.send_new(found.last_id + 1),
+                courier.send_inherited(found.last_id),
+                courier.send_again(),
+                courier.remove_delivered(to_remove)
+            );
+        };
+        tokio::select! {
+            biased;
+            why = courier.watch(found) => Err(why),
+            () = work => Ok(()),
+        }
     })
 }
 
 impl Courier {
-    async fn send_new(self: &Arc<Self>) {
+    async fn send_new(self: &Arc<Self>, mut next_id: u64) {
         let mut attempts = JoinSet::new();
-        let mut next_id = 1;
         loop {
             let limit = self.options.concurrency;
             let items = self.insist("read", || self.source.wait_for_items(next_id, limit)).await;
@@ -122,23 +130,43 @@ impl Courier {
         }
     }
 
+    /// Sends the items through `last_id`, at which earlier leaders may have failed.
+    async fn send_inherited(self: &Arc<Self>, last_id: u64) {
+        let mut attempts = JoinSet::new();
+        let mut next_id = 1;
+        while next_id <= last_id {
+            let Some(item) = self.insist("read", || self.source.wait_for_items(next_id, 1)).await.pop()
+            else {
+                break;
+            };
+            next_id = item.id + 1;
+            if item.id <= last_id {
+                self.retry(&mut attempts, item.id, 0).await;
+            }
+        }
+        attempts.join_all().await;
+    }
+
     async fn send_again(self: &Arc<Self>) {
-        // Items that hang until their timeout must leave slots for the others.
-        let retry_slots = Arc::new(Semaphore::new((self.options.concurrency / 2).max(1)));
         let mut attempts = JoinSet::new();
         loop {
-            let retry_slot = acquire(&retry_slots).await;
             let Retry { id, failures, .. } = self.next_retry().await;
-            let slot = acquire(&self.slots).await;
-
-            // A command may have removed the item meanwhile.
-            let Some(attempt) = self.insist("read", || self.source.item(id)).await else { continue };
-            let attempt = self.clone().attempt(attempt, failures, slot);
-            spawn(&mut attempts, async move {
-                attempt.await;
-                drop(retry_slot);
-            });
+            self.retry(&mut attempts, id, failures).await;
         }
+    }
+
+    /// Waits for a slot, and starts an attempt that follows this many `failures` on this leader.
+    async fn retry(self: &Arc<Self>, attempts: &mut JoinSet<()>, id: u64, failures: u32) {
+        let retry_slot = acquire(&self.retry_slots).await;
+        let slot = acquire(&self.slots).await;
+
+        // A command may have removed the item meanwhile.
+        let Some(attempt) = self.insist("read", || self.source.item(id)).await else { return };
+        let attempt = self.clone().attempt(attempt, failures, slot);
+        spawn(attempts, async move {
+            attempt.await;
+            drop(retry_slot);
+        });
     }
 
     /// Waits until a retry is due, and takes it.
@@ -205,12 +233,21 @@ impl Courier {
         }
     }
 
-    async fn count_items(&self) {
+    /// Keeps the gauge current. Returns if the outbox has been replaced, because its items would go unnoticed.
+    async fn watch(&self, mut known: Extent) -> String {
         let mut share = GaugeShare::of_outbox(self.node.raft.id());
         loop {
-            let known = share.value();
-            share.set(self.insist("read", || self.source.wait_for_other_len(known)).await);
+            share.set(known.len);
             sleep(gauges::INTERVAL).await;
+
+            let next = self.insist("read", || self.source.wait_for_other_extent(Some(known))).await;
+            if next.last_id < known.last_id {
+                return format!(
+                    "an outbox was replaced by a new one, which uses the ids up to {} again. Call its `clear` instead",
+                    known.last_id
+                );
+            }
+            known = next;
         }
     }
 
@@ -224,7 +261,9 @@ impl Courier {
 
             let what = format!("an outbox cannot be {verb}: {error}");
             self.log(&what);
-            if !error.is_transient() {
+            if matches!(error, Error::NoSpace) {
+                self.report("access", what, "Deliveries wait meanwhile. Free some space");
+            } else if !error.is_transient() {
                 self.report("access", what, "Deliveries wait meanwhile. Correct the release");
             }
             sleep(self.node.policy.tick).await;

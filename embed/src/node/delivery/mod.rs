@@ -20,7 +20,7 @@ use crate::{
     env::BoxedFuture,
     error::{Error, Result, Stopped},
     format::printable,
-    state::{Pending, Typed},
+    state::{Extent, Pending, Typed},
 };
 use courier::{Attempt, Source};
 
@@ -46,7 +46,8 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// Sets how many attempts may run at once, clamped to 1 to 10,000. Retries use at most half of them. Default 32.
+    /// Sets how many attempts may run at once, clamped to 1 to 10,000. Retries, and the items that a new leader
+    /// finds, use at most half of them. Default 32.
     pub fn concurrency(mut self, attempts: usize) -> Self {
         self.options.concurrency = attempts.clamp(1, MAX_CONCURRENCY);
         self
@@ -87,7 +88,8 @@ impl<S: Typed<Command: Send, Reply: Send>> Node<S> {
     /// Call it once for each outbox on every node, usually in `tokio::spawn`.
     ///
     /// - `pending` finds the outbox in the state.
-    /// - `delivered` makes the command that must remove the items with these ids. A full disk does not refuse it.
+    /// - `delivered` makes the command that must remove the items with these ids. A full disk accepts it, on tables
+    ///   unless it writes more than it removes.
     /// - `send` makes one attempt, with an item's id. If it returns an error, panics or times out, the item is retried
     ///   after a pause, and others go on meanwhile. From the third failure on, the leader's
     ///   [status](crate::ProblemKind::Delivery) reports that.
@@ -118,7 +120,7 @@ impl<S: Typed<Command: Send, Reply: Send>> Node<S> {
         };
         let closures = Arc::new(Closures::<S> {
             attempts: Box::new(attempts),
-            len: Box::new(move |state| counted(state).len),
+            extent: Box::new(move |state| counted(state).extent),
             delivered: Box::new(delivered),
         });
 
@@ -145,12 +147,12 @@ impl<S: Typed<Command: Send, Reply: Send>> Node<S> {
 /// Prepares an attempt for each of the first items in a range of ids, up to a limit.
 type Attempts<State> = dyn Fn(&State, RangeInclusive<u64>, usize) -> Vec<Attempt> + Send + Sync;
 
-type Len<State> = dyn Fn(&State) -> u64 + Send + Sync;
+type Measure<State> = dyn Fn(&State) -> Extent + Send + Sync;
 
 /// The application's closures, without the type of the items.
 struct Closures<S: Typed> {
     attempts: Box<Attempts<S::State>>,
-    len: Box<Len<S::State>>,
+    extent: Box<Measure<S::State>>,
     delivered: Box<dyn Fn(Vec<u64>) -> S::Command + Send + Sync>,
 }
 
@@ -174,17 +176,23 @@ impl<S: Typed<Command: Send, Reply: Send>> Source for TypedSource<S> {
         Box::pin(self.node.read_stale(move |state| (closures.attempts)(state, id..=id, 1).pop()))
     }
 
-    fn wait_for_other_len(&self, known: u64) -> BoxedFuture<'_, Result<u64>> {
+    fn wait_for_other_extent(&self, known: Option<Extent>) -> BoxedFuture<'_, Result<Extent>> {
         let closures = self.closures.clone();
-        let find = move |state: &S::State| Some((closures.len)(state)).filter(|len| *len != known);
+        let find = move |state: &S::State| Some((closures.extent)(state)).filter(|it| Some(*it) != known);
         Box::pin(self.node.wait_from(Consistency::Stale, find))
     }
 
     fn remove(&self, ids: Vec<u64>) -> BoxedFuture<'_, Result<()>> {
-        let command = (self.closures.delivered)(ids);
+        let command = (self.closures.delivered)(ids.clone());
         Box::pin(async move {
             match self.node.propose_regardless_of_space(command).await {
                 Ok(_) | Err(Error::Reply(_)) => Ok(()),
+                // The command may be larger than the node allows.
+                Err(Error::Refused(_)) if ids.len() > 1 => {
+                    let (first, second) = ids.split_at(ids.len() / 2);
+                    self.remove(first.to_vec()).await?;
+                    self.remove(second.to_vec()).await
+                }
                 Err(error) => Err(error),
             }
         })
