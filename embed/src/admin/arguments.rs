@@ -14,7 +14,8 @@ use crate::{
 
 pub(super) const EXAMPLES: &str = "\
 Reaches the nodes of an application over their peer ports (UDP). It needs their secret, in
-QUORATE_SECRET or --secret-file, or a peer certificate. A MEMBER is an id, a name or an address.
+QUORATE_SECRET or --secret-file, or a peer certificate. A MEMBER is an id (3 or id=3), a name or
+an address.
 
 Examples:
   export QUORATE_PEERS=a:7000,b:7000,c:7000
@@ -100,19 +101,19 @@ pub(super) struct Connection {
     peers: Vec<String>,
     /// File with the cluster's secret, in place of QUORATE_SECRET
     #[arg(long, global = true, env = "QUORATE_SECRET_FILE", hide_env_values = true)]
-    #[arg(value_name = "FILE", value_parser = path())]
+    #[arg(value_name = "FILE")]
     secret_file: Option<PathBuf>,
     /// CA certificate of the peers (PEM), in place of a secret
     #[arg(long, global = true, env = "QUORATE_PEER_CA", hide_env_values = true)]
-    #[arg(value_name = "FILE", value_parser = path())]
+    #[arg(value_name = "FILE")]
     ca: Option<PathBuf>,
     /// A peer certificate (PEM)
     #[arg(long, global = true, env = "QUORATE_PEER_CERT", hide_env_values = true)]
-    #[arg(value_name = "FILE", value_parser = path())]
+    #[arg(value_name = "FILE")]
     cert: Option<PathBuf>,
     /// Its private key (PEM)
     #[arg(long, global = true, env = "QUORATE_PEER_KEY", hide_env_values = true)]
-    #[arg(value_name = "FILE", value_parser = path())]
+    #[arg(value_name = "FILE")]
     key: Option<PathBuf>,
     /// How long a change may take [default: 30s; for a backup, a snapshot, a switch or a state, 1h]
     #[arg(long, global = true, value_name = "SECONDS", value_parser = timeout)]
@@ -146,7 +147,16 @@ impl Connection {
     }
 
     pub(super) fn credentials(&self) -> Result<Credentials, Failure> {
-        let trust = match (self.ca.clone(), self.cert.clone(), self.key.clone(), self.secret_file.clone()) {
+        // clap would repeat a wrong value, which may be the private key itself.
+        let file = |flag: &str, written: &Option<PathBuf>| {
+            let path = written.as_ref().map(settings::path).transpose();
+            path.map_err(|why| Failure::usage(format!("--{flag}: {why}")))
+        };
+        let ca = file("ca", &self.ca)?;
+        let cert = file("cert", &self.cert)?;
+        let key = file("key", &self.key)?;
+
+        let trust = match (ca, cert, key, file("secret-file", &self.secret_file)?) {
             (Some(ca), Some(cert), Some(key), _) => Trust::Certificates { ca, cert, key },
             (None, None, None, Some(file)) => Trust::SecretFile(file),
             (None, None, None, None) if env::var_os(SECRET_VARIABLE).is_some() => Trust::SecretVariable,

@@ -9,9 +9,9 @@ use tokio::{
 };
 
 use super::{
-    Failure, Output,
+    FAILED, Failure, Output, UNKNOWN,
     arguments::Change,
-    overview::{Client, Member, Overview, at},
+    overview::{Client, Member, Overview, at, id_in},
 };
 use crate::{
     cluster::{address::Address, admin::call},
@@ -32,17 +32,23 @@ const RETRY: Duration = Duration::from_millis(200);
 const NO_LEADER: &str = "nothing was changed, because no leader answers. Start the missing voters. If most are lost for \
     good, see `recover --help`";
 
+const UNNAMED_LEADER: &str = "nothing was changed, because no node names a leader that answers. One may be elected right \
+    now, or the nodes run quorate 0.1.2 or older";
+
 pub(super) async fn make(client: &Client, change: &Change) -> Result<Output, Failure> {
     let overview = client.overview().await?.unambiguous()?;
     let ask = async |member: &Member, action, limit| send(client, &overview, member, action, limit).await;
-    let leader = || overview.leader().ok_or_else(|| Failure::new(NO_LEADER));
+    let why_no_leader =
+        if overview.members.iter().any(Member::is_ready) { UNNAMED_LEADER } else { NO_LEADER };
+    let leader = || overview.leader().ok_or_else(|| Failure::new(why_no_leader));
 
     Ok(match change {
         Change::Remove { member } => {
-            let id = overview.find(member)?.id;
+            let id = find_for_removal(&overview, member)?;
+
             // A node that removes itself may stop before it can answer.
             let other = overview.members.iter().find(|other| other.id != id && can_serve(other));
-            ask(other.unwrap_or(leader()?), Action::Remove(id), SHORT).await?;
+            ask(other.map_or_else(leader, Ok)?, Action::Remove(id), SHORT).await?;
             Output::done(&format!("removed node {id}"), json!({ "removed": id.to_string() }))
         }
         Change::AddLearner { address } => {
@@ -100,6 +106,18 @@ pub(super) async fn make(client: &Client, change: &Change) -> Result<Output, Fai
     })
 }
 
+/// A replacement takes over a dead member's address or name, so only an id may stand for a member that runs.
+fn find_for_removal(overview: &Overview, text: &str) -> Result<u64, Failure> {
+    let Member { id, report, .. } = overview.find(text)?;
+    if report.is_err() || id_in(text) == Some(*id) {
+        return Ok(*id);
+    }
+    Err(Failure::new(format!(
+        "nothing was changed, because \"{text}\" is node {id}, which runs. If it has replaced a member, that one is gone \
+         already. To remove it all the same, give `id={id}`"
+    )))
+}
+
 /// An older release may be ready, but takes no commands.
 fn can_serve(member: &Member) -> bool {
     member.is_ready() && member.details().is_some()
@@ -145,7 +163,7 @@ async fn send(
         }
     };
 
-    let request = Request { cluster: overview.cluster, action: Some(action) };
+    let request = Request { cluster: overview.cluster, member: id, action: Some(action) };
     match call::send(&client.credentials, address, request, client.timeout.unwrap_or(default_limit)).await {
         Ok(Outcome::Done(product)) => Ok(product),
         Ok(Outcome::Failed(why)) => Err(Failure::new(format!("node {id}: {why}"))),
@@ -169,29 +187,36 @@ pub(super) async fn skip(client: &Client, step: Place) -> Result<Output, Failure
     let mut calls = JoinSet::new();
     for (id, address) in overview.members.iter().filter_map(|it| Some((it.id, it.address.clone()?))) {
         let credentials = client.credentials.clone();
-        let request = Request { cluster: overview.cluster, action: Some(Action::Skip(step.to_string())) };
+        let request =
+            Request { cluster: overview.cluster, member: id, action: Some(Action::Skip(step.to_string())) };
         calls.spawn(async move {
             loop {
                 match call::send(&credentials, &address, request.clone(), SHORT).await {
-                    Ok(Outcome::Failed(why)) => return (id, Err(why)),
+                    Ok(Outcome::Failed(why)) => return (id, Err(Failure::new(why))),
                     Ok(_) => return (id, Ok(())),
-                    Err(why) if Instant::now() >= deadline => return (id, Err(at(&address, &why))),
+                    Err(why) if Instant::now() >= deadline => {
+                        return (id, Err(Failure::unknown(at(&address, &why))));
+                    }
                     Err(_) => sleep(RETRY).await,
                 }
             }
         });
     }
-    let results: BTreeMap<u64, Result<(), String>> = calls.join_all().await.into_iter().collect();
+    let results: BTreeMap<u64, Result<(), Failure>> = calls.join_all().await.into_iter().collect();
 
     let lines = results.iter().map(|(id, result)| match result {
         Ok(()) => {
-            format!("node {id} skips the step {step} in its next start. Restart it, unless it is starting\n")
+            format!("node {id} skips the step {step} in its next start. If it hangs there, restart it\n")
         }
-        Err(why) => format!("node {id} does not skip it: {}\n", escape(why)),
+        Err(failure) => format!("node {id} has not agreed to skip it: {}\n", escape(&failure.why)),
     });
     let members = results.iter().map(|(id, result)| {
-        json!({ "id": id.to_string(), "skips": result.is_ok(), "error": result.as_ref().err() })
+        json!({ "id": id.to_string(), "skips": result.is_ok(), "error": result.as_ref().err().map(|it| &it.why) })
     });
     let json = json!({ "members": Vec::from_iter(members) });
-    Ok(Output { text: lines.collect(), json, is_good: results.values().any(Result::is_ok) })
+
+    // A node that has not answered may still be stuck.
+    let codes = || results.values().map(|result| result.as_ref().map_or_else(|it| it.code, |()| 0));
+    let code = codes().find(|code| *code == UNKNOWN).or_else(|| codes().min()).unwrap_or(FAILED);
+    Ok(Output { text: lines.collect(), json, code })
 }

@@ -47,12 +47,17 @@ use std::{
 use clap::Parser;
 use serde_json::{Value, json};
 
-use crate::settings::escape::escape;
+use crate::settings::escape::{escape, escape_json};
 use arguments::{Connection, Task};
 use overview::Client;
 
 #[doc(hidden)]
 pub use recover::confirm;
+
+/// The exit codes, as [`Command::run`] describes them.
+const FAILED: u8 = 1;
+const USAGE: u8 = 2;
+const UNKNOWN: u8 = 3;
 
 /// The arguments of `quorate cluster`.
 #[derive(Debug, clap::Args)]
@@ -103,10 +108,10 @@ impl Command {
             }
         };
 
-        let text = if self.json { output.json.to_string() } else { output.text };
+        let text = if self.json { escape_json(&output.json.to_string()) } else { output.text };
         // The exit code must tell what was done, even if nobody reads the text.
         let _closed = writeln!(io::stdout(), "{}", text.trim_end());
-        u8::from(!output.is_good)
+        output.code
     }
 
     async fn output(&self) -> Result<Output, Failure> {
@@ -118,7 +123,7 @@ impl Command {
                 let id = overview.find(member)?.id;
                 let (is_safe, text) = overview.is_safe_to_stop(id);
                 let json = json!({ "member": id.to_string(), "safe": is_safe, "reason": text });
-                Ok(Output { text, json, is_good: is_safe })
+                Ok(Output::of_check(text, json, is_safe))
             }
             Task::Change(change) => changes::make(&client()?, change).await,
             Task::Skip { step } => changes::skip(&client()?, *step).await,
@@ -132,13 +137,16 @@ struct Output {
     /// What comes from the nodes has been escaped.
     text: String,
     json: Value,
-    /// `false` if a check has found a problem.
-    is_good: bool,
+    code: u8,
 }
 
 impl Output {
     fn done(text: &str, json: Value) -> Self {
-        Self { text: escape(text), json, is_good: true }
+        Self { text: escape(text), json, code: 0 }
+    }
+
+    const fn of_check(text: String, json: Value, is_good: bool) -> Self {
+        Self { text, json, code: if is_good { 0 } else { FAILED } }
     }
 }
 
@@ -150,15 +158,15 @@ struct Failure {
 impl Failure {
     /// Nothing was changed.
     fn new(why: impl Into<String>) -> Self {
-        Self { why: why.into(), code: 1 }
+        Self { why: why.into(), code: FAILED }
     }
 
     fn usage(why: impl Into<String>) -> Self {
-        Self { why: why.into(), code: 2 }
+        Self { why: why.into(), code: USAGE }
     }
 
     /// Something may have been changed.
     fn unknown(why: impl Into<String>) -> Self {
-        Self { why: why.into(), code: 3 }
+        Self { why: why.into(), code: UNKNOWN }
     }
 }

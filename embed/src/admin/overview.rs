@@ -63,7 +63,7 @@ impl Client {
         for address in addresses {
             let credentials = self.credentials.clone();
             calls.spawn(async move {
-                let request = Request { cluster: 0, action: Some(Action::Status(())) };
+                let request = Request { action: Some(Action::Status(())), ..Request::default() };
                 let report = match call::send(&credentials, &address, request, STATUS_TIMEOUT).await {
                     Ok(Outcome::Report(report)) => Ok(*report),
                     Ok(Outcome::Done(_)) => Err("unexpected response".into()),
@@ -116,7 +116,10 @@ pub(super) struct Member {
 impl Member {
     fn of(record: &Record, cluster: u64, answers: &Answers) -> Self {
         let is_own = |report: &Report| (report.cluster, report.id) == (cluster, record.id);
-        let found = answers.iter().find(|(_, answer)| answer.as_ref().is_ok_and(is_own));
+
+        // Another address may be a name for all nodes.
+        let own = answers.iter().filter(|(_, answer)| answer.as_ref().is_ok_and(is_own));
+        let found = own.min_by_key(|(address, _)| !address.belongs_to(record));
         let address = found.map(|(address, _)| address.clone()).or_else(|| Address::all_of(record).next());
 
         let report = match address.as_ref().and_then(|address| answers.get(address)) {
@@ -182,15 +185,13 @@ impl Overview {
         ))
     }
 
-    /// Finds a member by its id, or else by its address or name.
+    /// Finds a member by its id, its address or its name. `id=3` can only be an id.
     pub(super) fn find(&self, text: &str) -> Result<&Member, Failure> {
-        if let Some(member) = self.members.iter().find(|member| text.trim().parse() == Ok(member.id)) {
-            return Ok(member);
-        }
-
         let address = Address::parse(text).ok();
         let is_meant = |member: &&Member| {
-            (!text.is_empty() && member.name == text) || (address.is_some() && member.address == address)
+            id_in(text) == Some(member.id)
+                || (!text.is_empty() && !text.starts_with("id=") && member.name == text)
+                || (address.is_some() && member.address == address)
         };
         let ids =
             |members: &[&Member]| members.iter().map(|it| it.id.to_string()).collect::<Vec<_>>().join(", ");
@@ -202,18 +203,21 @@ impl Overview {
                 ClusterId(self.cluster),
                 ids(&Vec::from_iter(&self.members))
             ))),
-            ref several => {
-                Err(Failure::new(format!("the members [{}] all match \"{text}\"; give an id", ids(several))))
-            }
+            ref several => Err(Failure::new(format!(
+                "the members [{}] all match \"{text}\"; name one as in `id={}`",
+                ids(several),
+                several[0].id
+            ))),
         }
     }
 
     /// Returns the member that leads in the latest term.
     pub(super) fn leader(&self) -> Option<&Member> {
-        let term = self.seats.as_ref()?.term;
-        self.members.iter().find(|member| {
-            member.report.as_ref().is_ok_and(Report::is_leader)
-                && member.details().is_some_and(|it| it.term == term)
+        let seats = self.seats.as_ref()?;
+        self.members.iter().find(|member| match member.details() {
+            Some(own) => own.term == seats.term && member.report.as_ref().is_ok_and(Report::is_leader),
+            // Release 0.1.2 does not tell its role.
+            None => member.is_ready() && seats.leader == Some(member.id),
         })
     }
 
@@ -245,6 +249,11 @@ impl Overview {
         );
         (is_safe, text)
     }
+}
+
+/// Returns the id that `text` is, if any.
+pub(super) fn id_in(text: &str) -> Option<u64> {
+    text.strip_prefix("id=").unwrap_or(text).trim().parse().ok()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -300,6 +309,30 @@ mod tests {
         let found = overview([1, 2, 4, 5].map(|id| report(id, 1, &[1, 2, 3], &[])));
         assert_eq!(found.quorum(None), Some(Quorum { ready: 2, voters: 3 }));
         assert_eq!([1, 3, 4].map(|id| found.is_safe_to_stop(id).0), [false, true, true]);
+    }
+
+    #[test]
+    fn a_number_that_is_an_id_and_a_name_is_refused() {
+        let mut found = overview([report(1, 1, &[1, 2, 3], &[])]);
+        found.members[1].name = "1".into();
+
+        assert!(found.find("1").is_err_and(|failure| failure.why.contains("`id=1`")));
+        assert_eq!(["id=1", "2"].map(|text| found.find(text).ok().map(|it| it.id)), [Some(1), Some(2)]);
+    }
+
+    #[test]
+    fn a_member_keeps_its_listed_address_if_an_alias_leads_to_it_too() {
+        let alias = Address::parse("all:1").unwrap();
+        let answers = Answers::from([alias.clone(), address(1)].map(|at| (at, Ok(report(1, 1, &[1], &[])))));
+        assert_eq!(Overview::new(&answers, &[alias]).members[0].address, Some(address(1)));
+    }
+
+    #[test]
+    fn a_leader_with_an_older_release_is_named_by_a_follower() {
+        let mut follower = report(1, 1, &[1, 2, 3], &[]);
+        follower.details.as_mut().unwrap().leader = Some(3);
+        let older = |id| Report { details: None, ..report(id, 1, &[], &[]) };
+        assert_eq!(overview([follower, older(2), older(3)]).leader().map(|it| it.id), Some(3));
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub(super) fn status(overview: &Overview) -> Output {
     if !problems.is_empty() {
         text = format!("{text}\n{}", problems.iter().map(escape).collect::<Vec<_>>().join("\n"));
     }
-    Output { text, json: to_json(overview, is_good), is_good }
+    Output::of_check(text, to_json(overview, is_good), is_good)
 }
 
 fn summary(overview: &Overview) -> String {

@@ -69,7 +69,7 @@ impl Skips {
     /// A node that crashes in every start would otherwise never answer `quorate cluster`.
     async fn await_operator(&self, place: Place, dir: &Path, tick: Duration) {
         for _ in 0..PAUSE_TICKS * LOOKS_PER_TICK {
-            if self.0.contains(&place) || skip_file::read(dir) == Some(place) {
+            if self.0.contains(&place) || skip_file::read(dir).contains(&place) {
                 return;
             }
             sleep(tick / LOOKS_PER_TICK).await;

@@ -34,7 +34,7 @@ pub(super) async fn respond(presence: &Presence, request: Request) -> Result<pro
     Ok(protocol::Response::Admin(Response { outcome: Some(outcome) }))
 }
 
-async fn carry_out(presence: &Presence, Request { cluster, action }: Request) -> Outcome {
+async fn carry_out(presence: &Presence, Request { cluster, member, action }: Request) -> Outcome {
     let health = &presence.settings.health;
     let refused = |why: &str| Outcome::Failed(why.to_owned());
     if !health.is_tracked() {
@@ -47,6 +47,7 @@ async fn carry_out(presence: &Presence, Request { cluster, action }: Request) ->
         None => refused("its release of quorate does not know this command"),
         Some(Action::Status(())) => Outcome::Report(Box::new(report(presence).await)),
         Some(_) if cluster != presence.state().cluster => refused("it belongs to another cluster now"),
+        Some(_) if member != presence.state().id => refused("another member answers at its address"),
         Some(Action::Skip(place)) => skip(presence, &place).await.into(),
         Some(action) => match health.node() {
             Some(node) => {
@@ -104,7 +105,7 @@ async fn skip(presence: &Presence, place: &str) -> Result<String> {
     if !is_stuck_at(health, place).await {
         return Err(refused());
     }
-    skip_file::write(&dir, place).map_err(|error| Error::Refused(format!("{}: {error}", dir.display())))?;
+    skip_file::add(&dir, place).map_err(|error| Error::Refused(format!("{}: {error}", dir.display())))?;
 
     // If the step has ended meanwhile, the node has already removed the file.
     if !is_stuck_at(health, place).await {

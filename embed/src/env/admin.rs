@@ -7,6 +7,9 @@ pub(crate) struct Request {
     /// The cluster to change. A restored copy has the same secret, and similar ids. A status ignores it.
     #[prost(fixed64, tag = "1")]
     pub(crate) cluster: u64,
+    /// The member that is meant. One name can lead to several.
+    #[prost(uint64, tag = "13")]
+    pub(crate) member: u64,
     #[prost(oneof = "Action", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub(crate) action: Option<Action>,
 }
@@ -125,6 +128,8 @@ pub(crate) struct ReportedProblem {
 pub(crate) struct Details {
     #[prost(uint64, tag = "1")]
     pub(crate) term: u64,
+    #[prost(uint64, optional, tag = "13")]
+    pub(crate) leader: Option<u64>,
     /// The entry that holds its latest membership, and that membership.
     #[prost(uint64, tag = "2")]
     pub(crate) membership_index: u64,

@@ -32,7 +32,12 @@ impl NodeShared {
                 let source = if is_unconfirmed { Source::Own } else { Source::Confirmed };
                 self.back_up_on_request(source).await.map(|file| file.display().to_string())
             }
-            Action::SwitchVersion(()) => self.switch_version().await.map(|version| version.to_string()),
+            Action::SwitchVersion(()) => match self.switch_version().await {
+                Ok(version) => Ok(version.to_string()),
+                // The switch may have been proposed by then.
+                Err(Error::Unavailable(why)) => Err(Error::Unknown(why)),
+                Err(error) => Err(error),
+            },
             Action::KeepState(id) => self.keep_state(NodeId(id)).await.map(nothing),
             Action::ResetClock(()) => self.reset_clock().await.map(nothing),
             Action::Status(()) | Action::Skip(_) => Err(Error::Refused("unexpected request".into())),
@@ -62,6 +67,7 @@ impl NodeShared {
 
         Some(Details {
             term: raft.term.0,
+            leader: raft.leader.map(|id| id.0),
             membership_index: raft.membership_index.0,
             voters: ids(raft.membership.voters()),
             outgoing: ids(raft.membership.outgoing()),

@@ -106,6 +106,7 @@ impl AnyNode {
             backups,
             is_stalled: Flag::default(),
             is_stuck: Flag::default(),
+            is_stopping: Flag::default(),
             is_hash_arbitrary: false.into(),
         });
         shared.guard.attach(&shared);
@@ -297,6 +298,7 @@ impl AnyNode {
 
     pub(super) fn shutdown(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
+            self.shared.is_stopping.set(true);
             self.shared.unless_stalled(self.prepare_shutdown()).await;
             self.member.shutdown().await;
         })

@@ -72,6 +72,8 @@ pub(super) struct NodeShared {
     pub(super) is_stalled: Flag,
     /// That has lasted so long that a restart is the better choice.
     pub(super) is_stuck: Flag,
+    /// A shutdown has begun, so nobody may count on this node any more.
+    pub(super) is_stopping: Flag,
     /// Equal states were found to have different hashes.
     pub(super) is_hash_arbitrary: AtomicBool,
 }

@@ -96,6 +96,7 @@ impl Probe for NodeShared {
             let read = timeout(self.policy.tick, self.read_when_decided()).await;
             let is_outvoted = self.outvoted_at(&self.agreement()).is_some();
             read == Ok(true)
+                && !self.is_stopping.get()
                 && self.state_problem().is_none()
                 && (!is_outvoted || self.has_arbitrary_hash().await)
         })

@@ -33,6 +33,20 @@ pub fn escape_path(path: &Path) -> String {
     escape(path.as_os_str().as_encoded_bytes())
 }
 
+/// Writes the controls and invisible characters that JSON allows in a string as escapes, which keeps its value.
+#[cfg(feature = "clap")]
+pub(crate) fn escape_json(json: &str) -> String {
+    let mut out = String::new();
+    for c in json.chars() {
+        if c.is_control() || is_invisible(c) {
+            let _infallible = write!(out, "\\u{:04x}", u32::from(c));
+        } else {
+            out.push(c);
+        }
+    }
+    out
+}
+
 fn push_byte(out: &mut String, byte: u8) {
     let _infallible = write!(out, "\\x{byte:02x}");
 }

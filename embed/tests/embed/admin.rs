@@ -112,7 +112,16 @@ async fn the_bank_is_repaired_with_one_node_dead_and_diagnosed_with_two() {
     let line = text.lines().find(|line| line.contains(c)).unwrap();
     assert!(line.contains("unreachable") && text.contains("survives no further failure"), "{text}");
     assert!(operator.run(&format!("safe-to-stop {b}")).await.text(1).contains("not safe"));
-    assert!(operator.run(&format!("remove {b}")).await.text(1).contains("error: "));
+    assert!(operator.run(&format!("remove {b}")).await.text(1).contains("which runs"));
+    let status = operator.run("status --json").await.json(1);
+    let member = status["members"].as_array().unwrap().iter().find(|it| it["address"] == **b).unwrap();
+    assert!(
+        operator
+            .run(&format!("remove {}", member["id"].as_str().unwrap()))
+            .await
+            .text(1)
+            .contains("error: node")
+    );
 
     operator.run(&format!("remove {c}")).await.text(0);
     nodes[2] = bank(&site, 3);
@@ -154,11 +163,13 @@ async fn the_bank_is_repaired_with_one_node_dead_and_diagnosed_with_two() {
 #[tokio::test]
 async fn a_wrong_secret_learns_nothing_and_mistakes_change_nothing() {
     let site = Site::new(1);
-    let node = within(site.builder(0).name("hid\u{1b}[2Jden").start(Counter::default())).await.unwrap();
+    let node =
+        within(site.builder(0).name("hid\u{1b}[2Jden\u{202e}").start(Counter::default())).await.unwrap();
     let operator = Operator::of(&site);
 
     let cluster = operator.until_healthy(1).await["cluster"].as_str().unwrap().to_owned();
     assert!(operator.run("status").await.text(0).contains(r"hid\x1b[2Jden"));
+    assert!(operator.run("status --json").await.text(0).contains(r"den\u202e"));
 
     let stranger = Operator { secret: secret(), ..operator.clone() };
     for words in ["status", "status --json", "remove 1", "backup"] {
@@ -179,6 +190,9 @@ async fn a_wrong_secret_learns_nothing_and_mistakes_change_nothing() {
         let text = operator.run(words).await.text(code);
         assert!(text.contains(expected), "{words}: {text}");
     }
+    let text = operator.run("status --ca a --cert b --key=-----BEGIN-private").await.text(2);
+    assert!(text.contains("not its contents") && !text.contains("private"), "{text}");
+
     let text = Operator { secret: SECRET[1..].into(), ..operator.clone() }.run("status").await.text(2);
     assert!(text.contains("QUORATE_SECRET") && !text.contains(&SECRET[1..]), "{text}");
 

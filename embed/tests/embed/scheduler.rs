@@ -182,7 +182,8 @@ async fn it_reports_its_health_rotates_its_secret_and_stops_on_a_signal() {
     // A node that stops by itself fails.
     nodes[leader] = service.start(leader);
     service.leader().await;
-    operator.run(&format!("remove {}", service.site.addresses[leader])).await.text(0);
+    let refusal = operator.run(&format!("remove {}", service.site.addresses[leader])).await.text(1);
+    operator.run(&format!("remove {}", refusal.split('`').nth(1).unwrap())).await.text(0);
     assert!(!within(nodes[leader].child.wait()).await.unwrap().success());
     assert!(nodes[leader].log().contains("Removed"));
 }
