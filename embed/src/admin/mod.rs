@@ -18,9 +18,10 @@
 //! async fn main() -> std::process::ExitCode {
 //!     match Program::parse() {
 //!         Program::Cluster(command) => command.run().await,
-//!         Program::Serve => todo!(),
+//!         Program::Serve => serve().await,
 //!     }
 //! }
+//! # async fn serve() -> std::process::ExitCode { std::process::ExitCode::SUCCESS }
 //! ```
 //!
 //! A program that does not use clap calls [`run_if_invoked`] instead.
