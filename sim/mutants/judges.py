@@ -33,7 +33,7 @@ def environment(build: Build) -> dict[str, str]:
 
 
 def execute(build: Build, target: str, arguments: Sequence[str], seconds: int) -> subprocess.CompletedProcess[str]:
-    command = [str(build.folder / target), *arguments]
+    command = [str(build.folder / "deps" / target), *arguments]
     env = environment(build)
     # The store's tests find their fixtures by relative paths.
     cwd = ROOT / "storage-redb"
@@ -105,7 +105,10 @@ class Embed:
         return "test" in mutant.header
 
     def cargo(self, mutants: Sequence[Mutant]) -> list[str]:
-        return ["test", "--no-run", "-p", "quorate", "--lib", "--test", "embed"]
+        # Without a list of targets, cargo also builds the examples, which these modules run.
+        needs_examples = any(mutant.header["test"].startswith(("admin::", "scheduler::")) for mutant in mutants)
+        targets = [] if needs_examples else ["--lib", "--test", "embed"]
+        return ["test", "--no-run", "-p", "quorate", *targets]
 
     def failure(self, build: Build, mutant: Mutant) -> str | None:
         test = mutant.header["test"]

@@ -170,7 +170,7 @@ def places(diagnostic: dict[str, Any]) -> Iterator[tuple[str, int]]:
 
 
 class Build(NamedTuple):
-    """A folder with executables named after their targets, and the mutant that they are to run, or 0 for none."""
+    """A folder with executables in `deps` and `examples`, and the mutant that they are to run, or 0 for none."""
 
     folder: pathlib.Path
     selected: int
@@ -208,7 +208,6 @@ def build_all(mutants: Sequence[Mutant], cargo: list[str]) -> tuple[Build, dict[
 
 def compile_into(folder: pathlib.Path, changed: dict[str, str], cargo: list[str]) -> None:
     """Builds a copy of the workspace with the changed files. Several checkouts may share the scratch folder."""
-    folder.mkdir(parents=True, exist_ok=True)
     command = ["cargo", *cargo, "--quiet", "--message-format=json"]
     env = os.environ | {"CARGO_TARGET_DIR": str(SCRATCH / "target"), "RUSTFLAGS": "--cap-lints=allow"}
     with open(SCRATCH / "lock", "w") as lock:
@@ -219,7 +218,10 @@ def compile_into(folder: pathlib.Path, changed: dict[str, str], cargo: list[str]
         if done.returncode == 0:
             for line in lines:
                 if line.get("executable"):
-                    shutil.copy(line["executable"], folder / line["target"]["name"])
+                    # As in cargo's layout, which the tests use to find the examples.
+                    subfolder = folder / ("examples" if "example" in line["target"]["kind"] else "deps")
+                    subfolder.mkdir(parents=True, exist_ok=True)
+                    shutil.copy(line["executable"], subfolder / line["target"]["name"])
             return
     errors = [line["message"] for line in lines if line.get("message", {}).get("level") == "error"]
     output = "".join(error["rendered"] for error in errors) + done.stderr

@@ -212,21 +212,40 @@ async fn peers_of_two_clusters_are_shown_but_not_changed() {
     stop_all(&nodes).await;
 }
 
+/// The next release of [`Counter`].
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Second(u64);
+
+impl App for Second {
+    type Command = u64;
+    type Reply = u64;
+    const VERSION: u32 = 2;
+
+    fn apply(&mut self, amount: u64) -> u64 {
+        self.0 += amount;
+        self.0
+    }
+}
+
+#[tokio::test]
+async fn a_switch_fails_while_a_member_has_the_old_release() {
+    let site = Site::new(2);
+    let mut nodes = site.start_all().await;
+    nodes.remove(1).shutdown().await;
+    let upgraded = within(site.builder(1).start(Second::default())).await.unwrap();
+
+    let operator = Operator::of(&site);
+    operator.until_healthy(2).await;
+    let text = operator.run("switch-version").await.text(1);
+    assert!(text.contains(&nodes[0].id().to_string()), "{text}");
+    assert_eq!(upgraded.version(), 1);
+
+    upgraded.shutdown().await;
+    stop_all(&nodes).await;
+}
+
 #[tokio::test]
 async fn it_switches_the_version_and_manages_a_learner() {
-    #[derive(Clone, Default, Serialize, Deserialize)]
-    struct Second(u64);
-
-    impl App for Second {
-        type Command = u64;
-        type Reply = ();
-        const VERSION: u32 = 2;
-
-        fn apply(&mut self, amount: u64) {
-            self.0 += amount;
-        }
-    }
-
     let site = Site::new(2);
     let first = || site.builder(0).peers(&site.addresses[..1]).switch_manually(true);
     let node = within(first().start(Counter::default())).await.unwrap();
@@ -333,5 +352,9 @@ async fn it_skips_a_step_that_hangs_unless_that_ends_first() {
     let nodes = start().await;
     assert_eq!((nodes[0].read(|gate| gate.0).await.unwrap(), nodes[0].status().await.failed_steps), (1, 1));
     OPEN_THROUGH.store(2, SeqCst);
+
+    // A node that does not answer may be stuck, whatever the others say.
+    nodes[2].shutdown().await;
+    assert!(operator.run(&format!("{words} --timeout 1s")).await.text(3).contains("not stuck"));
     stop_all(&nodes).await;
 }

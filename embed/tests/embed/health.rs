@@ -2,16 +2,19 @@
 
 use std::{
     fs,
+    future::poll_fn,
     sync::{Arc, Mutex},
+    task::Poll,
     time::Duration,
 };
 
+use metrics_exporter_prometheus::PrometheusBuilder;
 use quorate::{Error, Health, Role, Stopped, testing::Cluster};
 use tokio::time::sleep;
 
 use crate::{
     diary::{Diary, note, numbers},
-    support::{Site, until, within},
+    support::{Counter, Site, stop_all, until, within},
 };
 
 #[tokio::test(start_paused = true)]
@@ -104,4 +107,43 @@ async fn failed_start_from_a_cloned_builder_does_not_affect_health() {
     let _node = builder.clone().start(Diary::default()).await.unwrap();
     builder.clone().start(Diary::default()).await.unwrap_err();
     assert!(builder.health().is_ready().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_is_not_ready_while_it_shuts_down() {
+    let cluster = Cluster::start(Counter::default).await.unwrap();
+    let node = cluster.node(cluster.leader().await);
+    node.propose(1).await.unwrap();
+    assert!(node.is_ready().await);
+
+    // The shutdown begins, but is not polled further.
+    let mut shutdown = Box::pin(node.shutdown());
+    let _pending = poll_fn(|cx| Poll::Ready(shutdown.as_mut().poll(cx))).await;
+    assert_eq!(node.read(|counter| counter.0).await.unwrap(), 1);
+    assert!(!node.is_ready().await);
+}
+
+#[tokio::test]
+async fn the_gauge_of_problems_counts_a_start_that_waits_and_a_stop() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let problems = |id| {
+        let prefix = format!("quorate_app_problems{{node=\"{id}\"}} ");
+        recorder.handle().render().lines().find_map(|line| line.strip_prefix(&prefix)?.parse::<usize>().ok())
+    };
+
+    let site = Site::new(2);
+    let nodes = site.start_all().await;
+    let id = nodes[0].id();
+    until(async || problems(id) == Some(0)).await;
+
+    nodes[0].shutdown().await;
+    until(async || problems(id) == Some(1)).await;
+    stop_all(&nodes).await;
+
+    // Alone, the node also lacks a quorum.
+    let builder = site.builder(0);
+    let health = builder.health();
+    let _start = tokio::spawn(builder.start(Counter::default()));
+    until(async || health.status().await.problems.len() == 2 && problems(id) == Some(2)).await;
 }

@@ -460,6 +460,37 @@ async fn a_state_can_be_kept_if_the_only_member_that_could_apply_is_lost() {
     assert_eq!(cluster.node(1).read(|picky| picky.total).await.unwrap(), 5);
 }
 
+#[tokio::test(start_paused = true)]
+async fn wait_for_outlasts_a_late_verdict() {
+    let cluster = cluster::<InMemory<BUGGY>>().await;
+    let position = cluster.leader().await;
+    let leader = cluster.node(position).clone();
+    let cut_off = (position + 1) % 3;
+    let follower = cluster.node(cut_off).clone();
+
+    let waiter = follower.clone();
+    let waiting = tokio::spawn(async move { waiter.wait_for(|it| (it.total > 0).then_some(it.total)).await });
+    propose(&leader, Op::Add(0)).await.unwrap();
+    sleep(Duration::from_secs(60)).await;
+
+    // The follower applies the command, but does not hear the verdict.
+    let mut progress = follower.raft().progress();
+    let applied = progress.borrow().applied;
+    let cut = async {
+        progress.wait_for(|progress| progress.applied > applied).await.unwrap();
+        cluster.partition([cut_off]);
+    };
+    let _any_outcome = tokio::join!(propose(&leader, Op::Poison), cut);
+    assert!(
+        matches!(follower.read_stale(|_| ()).await, Err(Error::Unavailable(why)) if why.contains("verdict"))
+    );
+    sleep(Duration::from_secs(60)).await;
+
+    cluster.heal();
+    propose(&leader, Op::Add(5)).await.unwrap();
+    assert_eq!(within(waiting).await.unwrap().unwrap(), 5);
+}
+
 #[tokio::test]
 async fn a_node_can_be_set_to_stop() {
     let site = Site::new(1);
