@@ -246,9 +246,9 @@ pub(crate) fn refusal_in(reply: &[u8]) -> Option<CodecError> {
     reply.strip_prefix(&[REFUSAL]).map(|why| unencodable(String::from_utf8_lossy(why)))
 }
 
-/// Returns whether `reply` is that of a command which has failed, and which may succeed if it is repeated.
-pub(crate) const fn had_no_effect(reply: &[u8]) -> bool {
-    matches!(reply, [FAILED_STEP | REFUSAL | NO_SPACE, ..])
+/// Returns whether `reply` is that of a command whose rows could not be encoded or did not fit on the disk.
+pub(crate) const fn was_not_stored(reply: &[u8]) -> bool {
+    matches!(reply, [REFUSAL | NO_SPACE, ..])
 }
 
 /// serde does not show which variant of an untagged enum it serializes, but the outermost one can be seen.

@@ -101,8 +101,8 @@ impl<S: Typed> Node<S> {
     /// - A repeat must have an equal command. Take times and new ids from the [`Context`](crate::service::Context),
     ///   instead of adding them to the command for each request.
     /// - A repeat sets no timers and emits no events.
-    /// - A table's `Err` and an [`Error::Conflict`] are repeated like any reply. After any other error that says that the
-    ///   command had no effect, the key is still unused.
+    /// - A table's `Err`, an [`Error::Conflict`] and an [`Error::Panicked`] are repeated like any reply, so trying
+    ///   again needs a new key. After any other error that says that the command had no effect, the key is still unused.
     ///
     /// # Errors
     /// As [`Node::propose`]. If the error [is transient](Error::is_transient), repeat the call with the same key: an

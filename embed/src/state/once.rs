@@ -42,7 +42,8 @@ impl<S: Typed> Run<'_, S> {
         self.run_command(command, Some(&mut *out));
         self.set_adding_key(false);
 
-        if self.error.is_none() && !codec::had_no_effect(&out[start..]) {
+        // A failed step is remembered too. If it ends the process, a client's retry would undo the operator's skip.
+        if self.error.is_none() && !codec::was_not_stored(&out[start..]) {
             self.remember(header, &out[start..]);
         }
     }

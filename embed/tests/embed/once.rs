@@ -189,7 +189,7 @@ async fn applied_once_everywhere<S: Till>() {
 }
 
 async fn outcomes_that_are_kept<S: Till>() {
-    let cluster = cluster::<S>(|builder| builder).await;
+    let mut cluster = cluster::<S>(|builder| builder).await;
     let once = async |position, key: &str, command| cluster.node(position).propose_once(key, command).await;
 
     assert_eq!(once(0, "refused", Command::Needs(10)).await.unwrap(), Err("only 0".into()));
@@ -197,7 +197,8 @@ async fn outcomes_that_are_kept<S: Till>() {
     add(cluster.node(0), "add", 10).await.unwrap();
 
     assert_eq!(once(1, "refused", Command::Needs(10)).await.unwrap(), Err("only 0".into()));
-    assert_eq!(once(1, "panics", Command::PanicsBelow(10)).await.unwrap(), Ok("11".into()));
+    assert!(matches!(once(1, "panics", Command::PanicsBelow(10)).await, Err(Error::Panicked { .. })));
+    assert_eq!(once(1, "new", Command::PanicsBelow(10)).await.unwrap(), Ok("11".into()));
 
     assert_eq!(once(0, "long", Command::Pad(5000)).await.unwrap().unwrap().len(), 5000);
     assert!(
@@ -208,6 +209,13 @@ async fn outcomes_that_are_kept<S: Till>() {
         assert!(matches!(once(0, &key, Command::Add(1)).await, Err(Error::Refused(_))));
     }
     assert_eq!(add(cluster.node(2), &"k".repeat(255), 1).await.unwrap(), 13);
+
+    cluster.restart(0..3).await.unwrap();
+    for position in 0..3 {
+        let repeat = cluster.node(position).propose_once("panics", Command::PanicsBelow(10)).await;
+        assert!(matches!(repeat, Err(Error::Panicked { .. })), "{repeat:?}");
+        assert_eq!(total(cluster.node(position)).await, 13);
+    }
 }
 
 async fn bounded_in_age_and_number<S: Till>() {
