@@ -12,11 +12,11 @@
 use std::{
     collections::BTreeMap,
     env::{args, var},
-    error::Error,
     io,
     time::{Duration, UNIX_EPOCH},
 };
 
+use anyhow::{Context as _, bail};
 use axum::{
     Json, Router,
     body::{Body, to_bytes},
@@ -39,7 +39,6 @@ use tokio::{
 };
 
 type Node = quorate::Node<Scheduler>;
-type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 const OK: StatusCode = StatusCode::OK;
 const REFUSED: StatusCode = StatusCode::BAD_REQUEST;
@@ -126,10 +125,10 @@ impl Scheduler {
 }
 
 /// A new leader may repeat a call, so the receiver must ignore a job's id that it has seen.
-async fn webhook(address: &str, (id, body): (u64, String)) -> Fallible<()> {
+async fn webhook(address: &str, (id, body): (u64, String)) -> anyhow::Result<()> {
     match send(address, &format!("/jobs/{id}"), &body).await? {
         (OK, _) => Ok(()),
-        (code, _) => Err(format!("{address} has answered {code}").into()),
+        (code, _) => bail!("{address} has answered {code}"),
     }
 }
 
@@ -139,26 +138,27 @@ async fn show(node: State<Node>) -> impl IntoResponse {
 }
 
 // == plumbing: retries
+/// Its clients are trusted. For others, put the caller's identity before the key, and do not show them a panic's text.
 async fn submit(node: State<Node>, key: Path<String>, request: Json<Request>) -> impl IntoResponse {
     let answer = node.propose_once(key.0, Command::Request(request.0)).await.map(Json);
     answer.map_err(|error| (if error.is_transient() { UNAVAILABLE } else { REFUSED }, error.to_string()))
 }
 
 /// A client. It can repeat a request through any node, because the key stays the same.
-async fn call(endpoints: &str, key: &str, request: &str) -> Fallible<String> {
+async fn call(endpoints: &str, key: &str, request: &str) -> anyhow::Result<String> {
     for (attempt, endpoint) in (0..40).zip(endpoints.split(',').cycle()) {
         match send(endpoint, &format!("/requests/{key}"), request).await {
             Ok((OK, answer)) => return Ok(answer),
-            Ok((code, why)) if code.is_client_error() => return Err(why.into()),
+            Ok((code, why)) if code.is_client_error() => bail!(why),
             _ => sleep(Duration::from_millis(10 << attempt.min(7))).await,
         }
     }
-    Err("the outcome is unknown; repeat the request with the same key".into())
+    bail!("the outcome is unknown; repeat the request with the same key")
 }
 
 // == plumbing: administration, settings and signals
 #[tokio::main]
-async fn main() -> Fallible<()> {
+async fn main() -> anyhow::Result<()> {
     quorate::admin::run_if_invoked().await;
     let arguments = Vec::from_iter(args().skip(1));
     if let ["call", endpoints, key, request] = Vec::from_iter(arguments.iter().map(String::as_str))[..] {
@@ -167,7 +167,7 @@ async fn main() -> Fallible<()> {
 
     tracing_subscriber::fmt().with_writer(io::stderr).init();
     let builder = quorate::Builder::from_env()?;
-    let hook: &str = var("HOOK").map_err(|_| "set HOOK to the webhook's HOST:PORT")?.leak();
+    let hook: &str = var("HOOK").context("set HOOK to the webhook's HOST:PORT")?.leak();
 
     // == plumbing: health and metrics
     // These answer while the start waits for a quorum.
@@ -193,14 +193,14 @@ async fn main() -> Fallible<()> {
 
 // == HTTP
 /// Serves `routes` at the address in an environment variable.
-async fn listen(variable: &str, routes: Router) -> Fallible<()> {
-    let address = var(variable).map_err(|_| format!("set {variable} to the HOST:PORT to listen on"))?;
+async fn listen(variable: &str, routes: Router) -> anyhow::Result<()> {
+    let address = var(variable).context(format!("set {variable} to the HOST:PORT to listen on"))?;
     tokio::spawn(axum::serve(TcpListener::bind(address).await?, routes).into_future());
     Ok(())
 }
 
 /// Sends a POST request, and returns the response.
-async fn send(address: &str, path: &str, body: &str) -> Fallible<(StatusCode, String)> {
+async fn send(address: &str, path: &str, body: &str) -> anyhow::Result<(StatusCode, String)> {
     let exchange = async {
         let stream = TokioIo::new(TcpStream::connect(address).await?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;

@@ -174,7 +174,8 @@ async fn send(
     }
 }
 
-/// Tells every node to skip `step`. One that crashes at it runs only for moments, so it is called until the timeout.
+/// Tells every node to skip `step`. One that crashes at it runs only for moments, so it is called until it agrees,
+/// is ready, or the time is up.
 pub(super) async fn skip(client: &Client, step: Place) -> Result<Output, Failure> {
     let deadline = Instant::now() + client.timeout.unwrap_or(SHORT);
     let overview = loop {
@@ -193,11 +194,12 @@ pub(super) async fn skip(client: &Client, step: Place) -> Result<Output, Failure
             loop {
                 match call::send(&credentials, &address, request.clone(), SHORT).await {
                     Ok(Outcome::Failed(why)) => return (id, Err(Failure::new(why))),
-                    Ok(_) => return (id, Ok(())),
-                    Err(why) if Instant::now() >= deadline => {
-                        return (id, Err(Failure::unknown(at(&address, &why))));
+                    Ok(Outcome::Done(_) | Outcome::Report(_)) => return (id, Ok(())),
+                    Ok(Outcome::Unknown(why)) | Err(why) if Instant::now() >= deadline => {
+                        let why = format!("{}. See `status`, and repeat this", at(&address, &why));
+                        return (id, Err(Failure::unknown(why)));
                     }
-                    Err(_) => sleep(RETRY).await,
+                    Ok(Outcome::Unknown(_)) | Err(_) => sleep(RETRY).await,
                 }
             }
         });
@@ -215,7 +217,7 @@ pub(super) async fn skip(client: &Client, step: Place) -> Result<Output, Failure
     });
     let json = json!({ "members": Vec::from_iter(members) });
 
-    // A node that has not answered may still be stuck.
+    // A node that is silent or not ready may still be stuck.
     let codes = || results.values().map(|result| result.as_ref().map_or_else(|it| it.code, |()| 0));
     let code = codes().find(|code| *code == UNKNOWN).or_else(|| codes().min()).unwrap_or(FAILED);
     Ok(Output { text: lines.collect(), json, code })

@@ -104,8 +104,11 @@ impl Command {
         let output = match Box::pin(self.output()).await {
             Ok(output) => output,
             Err(Failure { why, code }) => {
-                let _closed = writeln!(io::stderr(), "error: {}", escape(why));
-                return code;
+                let _closed = writeln!(io::stderr(), "error: {}", escape(&why));
+                if !self.json {
+                    return code;
+                }
+                Output { text: String::new(), json: json!({ "error": why }), code }
             }
         };
 

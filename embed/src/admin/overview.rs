@@ -81,11 +81,13 @@ pub(super) fn at(address: &Address, why: &str) -> String {
     if why.contains(address.host_port()) { why.to_owned() } else { format!("{address}: {why}") }
 }
 
-/// Returns the report with the latest membership, in the cluster that most of the given `peers` belong to.
+/// Returns the report with the latest membership, in the cluster that most of the given `peers` belong to. Of two
+/// with as many, it prefers one that serves, such as a recovered one.
 fn newest_report<'a>(answers: &'a Answers, peers: &[Address]) -> Option<&'a Report> {
     let clusters: Vec<u64> = clusters_of(answers, peers).collect();
     let size = |cluster: &&u64| clusters.iter().filter(|other| other == cluster).count();
-    let cluster = *clusters.iter().max_by_key(size)?;
+    let serves = |cluster: u64| answers.values().flatten().any(|it| it.cluster == cluster && it.is_ready);
+    let cluster = *clusters.iter().max_by_key(|cluster| (size(cluster), serves(**cluster)))?;
 
     let age = |report: &&Report| {
         let position = report.details.as_ref().map(|it| (report.is_leader(), it.membership_index));
@@ -240,6 +242,12 @@ impl Overview {
             return (false, format!("it may not be safe to stop node {id}: {why}"));
         };
 
+        let own = self.members.iter().filter(|it| it.id == id).flat_map(|it| &it.report);
+        if own.flat_map(|report| &report.problems).any(|problem| problem.kind == "Credentials") {
+            let why = "it could not start again, because the files of its credentials are unusable";
+            return (false, format!("it is not safe to stop node {id}: {why}"));
+        }
+
         let is_safe = quorum.spare().is_some();
         let Quorum { ready, voters } = quorum;
         let text = format!(
@@ -346,6 +354,13 @@ mod tests {
         let cut_off = Report { is_ready: false, ..report(3, 9, &[1, 2, 3], &[]) };
         let found = overview([report(1, 2, &[1, 2, 4], &[]), cut_off]);
         assert_eq!(found.seats.unwrap().voters, [1, 2, 4]);
+    }
+
+    #[test]
+    fn a_recovered_node_is_shown_instead_of_a_former_peer() {
+        let recovered = Report { cluster: 8, ..report(1, 5, &[1], &[]) };
+        let former_peer = Report { is_ready: false, ..report(2, 4, &[1, 2, 3], &[]) };
+        assert_eq!(overview([recovered, former_peer]).cluster, 8);
     }
 
     #[test]

@@ -127,14 +127,19 @@ fn problem_lines(overview: &Overview) -> Vec<String> {
         report.problems.iter().map(line).collect::<Vec<_>>()
     };
 
+    let has_quorum = overview.quorum(None).and_then(Quorum::spare).is_some();
     let mut lines = Vec::new();
     for Member { id, report, .. } in &overview.members {
         match report {
             Ok(report) => lines.extend(of_report(&format!("node {id}"), report)),
-            Err(why) => lines.push(format!(
-                "node {id} does not answer: {why}. Start it. If it is gone for good, add a new node, and run `remove {id}`"
+            Err(why) if has_quorum => lines.push(format!(
+                "node {id} does not answer: {why}. If it is gone for good, add a new node, and run `remove {id}`"
             )),
+            Err(why) => lines.push(format!("node {id} does not answer: {why}")),
         }
+    }
+    if !has_quorum && overview.members.iter().any(|member| member.report.is_err()) {
+        lines.push("Start the missing voters. If most are gone for good, see `recover --help`".into());
     }
 
     for (address, answer) in &overview.strangers {

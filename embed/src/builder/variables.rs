@@ -26,9 +26,10 @@ const PREFIX: &str = "QUORATE_";
 const REFUSED: [&str; 4] = ["ID", "CLUSTER", "PEER", "CONFIG"];
 
 /// Each first variable is an error without the second.
-const NEEDS: [(&str, &str); 10] = [
+const NEEDS: [(&str, &str); 11] = [
     ("PEERS", "ADVERTISE"),
     ("LISTEN_PEER", "ADVERTISE"),
+    ("SECRET", "ADVERTISE"),
     ("SECRET_FILE", "ADVERTISE"),
     ("VOTERS", "ADVERTISE"),
     ("FORGET_AFTER", "ADVERTISE"),
@@ -66,7 +67,7 @@ impl Builder {
     ///
     /// # Errors
     /// [`Error::Config`], which names the variable, if a value is invalid or empty, if a variable lacks one that it needs,
-    /// or if a name is nearly one of these.
+    /// or if a name is nearly one of these or begins with the same word.
     pub fn from_env() -> Result<Self> {
         let variables = Variables::of(env::vars_os());
         variables.builder().map_err(|why| Error::Config(escape(redact(&why))))
@@ -198,11 +199,12 @@ impl Variables {
     fn check_unknown(&self) -> Result<(), String> {
         let known = self.known.borrow();
         for name in self.values.keys().filter(|name| !known.contains(name.as_str())) {
-            // One slip, and another for each ten characters.
-            let is_near =
-                |other: &&&str| strsim::osa_distance(other, &name.to_uppercase()) <= 1 + other.len() / 10;
+            // Kubernetes sets such variables for each Service whose name starts with `quorate`.
+            if name.split('_').any(|word| word == "PORT") || name.ends_with("SERVICE_HOST") {
+                continue;
+            }
 
-            if let Some(meant) = known.iter().find(is_near) {
+            if let Some(meant) = closest(&name.to_uppercase(), &known) {
                 return Err(format!(
                     "{PREFIX}{name} is not a setting: correct or unset it (the closest name is {PREFIX}{meant})"
                 ));
@@ -211,12 +213,15 @@ impl Variables {
                 return Err(format!("{PREFIX}{name} is a setting of `quorate serve` alone: unset it"));
             }
 
-            // Kubernetes sets such variables for each Service whose name starts with `quorate`.
-            let is_service_link =
-                name.split('_').any(|word| word == "PORT") || name.ends_with("SERVICE_HOST");
-            if !is_service_link {
-                warn!("the variable {PREFIX}{} is not a setting of this node", escape(name));
+            // If it was meant to list the peers, each node would form a cluster of its own.
+            if self.has("ADVERTISE") && !self.has("PEERS") {
+                return Err(format!(
+                    "{PREFIX}{name} is not a setting, and {PREFIX}PEERS is missing: unset the first, or set the second"
+                ));
             }
+
+            // It may belong to a client, or to a later release that has been rolled back.
+            warn!("the variable {PREFIX}{} is not a setting of this node", escape(name));
         }
         Ok(())
     }
@@ -270,6 +275,16 @@ impl Variables {
     }
 }
 
+/// Returns the setting that `name` misspells, or with which it shares its first word.
+fn closest(name: &str, settings: &BTreeSet<&'static str>) -> Option<&'static str> {
+    let distance = |setting: &&str| strsim::osa_distance(setting, name);
+    let is_near = |setting: &&str| {
+        // One slip, and another for each ten characters.
+        distance(setting) <= 1 + setting.len() / 10 || setting.split('_').next() == name.split('_').next()
+    };
+    settings.iter().copied().filter(is_near).min_by_key(distance)
+}
+
 fn invalid(name: &str, value: &OsString, why: &str) -> String {
     match settings::is_pem(value) {
         true => format!("invalid value for {PREFIX}{name}: {why}"),
@@ -294,7 +309,7 @@ mod tests {
              PRIORITY=4;MAX_LEARNERS=5;HEARTBEAT_INTERVAL=60;ELECTION_TIMEOUT=2s;PROPOSE_TIMEOUT=4s;\
              IDEMPOTENCY_LIFETIME=1d;IDEMPOTENCY_KEYS=9;SNAPSHOT_ENTRIES=10;SNAPSHOT_BYTES=1MiB;SNAPSHOT_KEEP=11;\
              SNAPSHOT_RATE=0;BACKUP_DIR=b;BACKUP_INTERVAL=10m;BACKUP_KEEP=12;RESTORE=r;SWITCH_MANUALLY=on;\
-             ADOPT_CONFIRMED_STATE=1;STOP_ON_DIVERGENCE=false;SERVICE_HOST=10.0.0.1;ENDPOINTS=c:3",
+             ADOPT_CONFIRMED_STATE=1;STOP_ON_DIVERGENCE=false;BACKUP_SERVICE_HOST=10.0.0.1;ENDPOINTS=c:3",
         );
 
         let seconds = Duration::from_secs;
@@ -336,6 +351,14 @@ mod tests {
             ("DAT=d", "closest name is QUORATE_DATA"),
             ("DATA=d;ADVERTISE=a:1;PEER=b:2", "closest name is QUORATE_PEERS"),
             ("DATA=d;advertize=a:1", "closest name is QUORATE_ADVERTISE"),
+            ("DATA=d;RESTORE_FILE=f", "closest name is QUORATE_RESTORE"),
+            ("DATA=d;BACKUP_PATH=b", "closest name is QUORATE_BACKUP_"),
+            ("DATA=d;JOIN=a:1", "closest name is QUORATE_JOIN_ONLY"),
+            (
+                "DATA=d;ADVERTISE=a:1;NODES=b:2",
+                "QUORATE_NODES is not a setting, and QUORATE_PEERS is missing",
+            ),
+            ("DATA=d;SECRET=s", "QUORATE_SECRET needs QUORATE_ADVERTISE"),
             ("DATA=d;CONFIG=node.toml", "QUORATE_CONFIG is a setting of `quorate serve`"),
             ("DATA=\"\"", "QUORATE_DATA is empty"),
             ("DATA=d;PEERS=a:1", "QUORATE_PEERS needs QUORATE_ADVERTISE"),

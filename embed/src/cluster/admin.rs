@@ -98,22 +98,30 @@ async fn report(presence: &Presence) -> Report {
 /// Has the next start skip a step. Any step but one that the node is stuck at could have been acknowledged.
 async fn skip(presence: &Presence, place: &str) -> Result<String> {
     let health = &presence.settings.health;
-    let refused = || Error::Refused(format!("it is not stuck at the step {place}"));
-    let place: Place = place.parse().map_err(|_| refused())?;
+    let not_stuck = format!("it is not stuck at the step {place}");
+    let (Ok(place), Some(dir)) = (place.parse(), presence.environment.disk.path()) else {
+        return Err(Error::Refused(not_stuck));
+    };
 
-    let dir = presence.environment.disk.path().ok_or_else(refused)?;
-    if !is_stuck_at(health, place).await {
-        return Err(refused());
+    if skip_file::read(&dir).contains(&place) {
+        return Ok(String::new());
     }
-    skip_file::add(&dir, place).map_err(|error| Error::Refused(format!("{}: {error}", dir.display())))?;
+    if is_stuck_at(health, place).await {
+        skip_file::add(&dir, place).map_err(|error| Error::Refused(format!("{}: {error}", dir.display())))?;
 
-    // If the step has ended meanwhile, the node has already removed the file.
-    if !is_stuck_at(health, place).await {
+        if is_stuck_at(health, place).await {
+            warn!("an operator has asked to skip the step at index {place}");
+            return Ok(String::new());
+        }
+        // The step has ended meanwhile, perhaps before there was a file for the node to remove.
         skip_file::remove(&dir);
-        return Err(refused());
     }
-    warn!("an operator has asked to skip the step at index {place}");
-    Ok(String::new())
+
+    // A node that crashes at a step names it only in some of its starts, so the caller must ask again.
+    match timeout(READY_TIMEOUT, health.is_ready()).await {
+        Ok(true) => Err(Error::Refused(not_stuck)),
+        Ok(false) | Err(_) => Err(Error::Unknown(format!("{not_stuck}, but it is not ready either"))),
+    }
 }
 
 async fn is_stuck_at(health: &Health, place: Place) -> bool {

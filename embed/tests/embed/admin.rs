@@ -1,17 +1,18 @@
 //! `quorate cluster`, against real processes and nodes in this one. It is run as the example `scheduler` offers it.
 
 use std::{
-    fs,
+    env, fs,
+    future::pending,
     path::Path,
-    process::Stdio,
+    process::{self, Stdio},
     sync::atomic::{AtomicU64, Ordering::SeqCst},
     time::Duration,
 };
 
-use quorate::{App, ProblemKind};
+use quorate::{App, Builder, Error, ProblemKind};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::process::Command;
+use tokio::{process::Command, task::JoinSet};
 
 use crate::{
     process::{Process, example},
@@ -141,7 +142,9 @@ async fn the_bank_is_repaired_with_one_node_dead_and_diagnosed_with_two() {
     nodes[2].kill().await;
     let status = operator.until_status(|status| status["leader"].is_null()).await;
     assert!(status["survives"].is_null() && count(&status, |member| member["role"] == "unreachable") == 2);
-    assert!(operator.run("status").await.text(1).contains("0 of 3 voters are ready, and a quorum needs 2"));
+    let text = operator.run("status").await.text(1);
+    assert!(text.contains("0 of 3 voters are ready, and a quorum needs 2"), "{text}");
+    assert!(text.contains("`recover --help`") && !text.contains("`remove"), "{text}");
     assert!(operator.run(&format!("remove {b}")).await.text(1).contains("recover"));
 
     // A start that waits says why.
@@ -195,6 +198,12 @@ async fn a_wrong_secret_learns_nothing_and_mistakes_change_nothing() {
 
     let text = Operator { secret: SECRET[1..].into(), ..operator.clone() }.run("status").await.text(2);
     assert!(text.contains("QUORATE_SECRET") && !text.contains(&SECRET[1..]), "{text}");
+
+    assert!(operator.run("remove 9 --json").await.json(1)["error"].as_str().unwrap().contains("no member"));
+
+    // Their names have the same time.
+    let first = operator.run("backup --json").await.json(0);
+    assert_ne!(operator.run("backup --json").await.json(0)["file"], first["file"]);
 
     assert_eq!(node.propose(1).await.unwrap(), 1);
     node.shutdown().await;
@@ -357,4 +366,80 @@ async fn it_skips_a_step_that_hangs_unless_that_ends_first() {
     nodes[2].shutdown().await;
     assert!(operator.run(&format!("{words} --timeout 1s")).await.text(3).contains("not stuck"));
     stop_all(&nodes).await;
+}
+
+#[tokio::test]
+async fn skip_waits_for_a_node_that_may_yet_get_to_the_step() {
+    let site = Site::new(2);
+    stop_all(&site.start_all().await).await;
+    let _start = tokio::spawn(site.builder(0).start(Counter::default()));
+
+    let operator = Operator::of(&site);
+    operator.until_answered(1).await;
+    assert!(operator.run("skip 5 --timeout 1s").await.text(3).contains("not ready either"));
+}
+
+/// Runs a node, and a client that repeats a fatal command until it gets an answer. Never returns.
+async fn run_node_with_a_fatal_command() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Fatal(u64);
+
+    impl App for Fatal {
+        type Command = ();
+        type Reply = ();
+
+        fn apply(&mut self, (): ()) {
+            process::exit(1);
+        }
+    }
+
+    let node = Builder::from_env().unwrap().start(Fatal::default()).await.unwrap();
+    until(async || fs::exists("go").unwrap()).await;
+    while !matches!(node.propose_once("key", ()).await, Err(Error::Panicked { .. })) {}
+
+    fs::write(format!("answered-{}", node.id()), "").unwrap();
+    pending().await
+}
+
+#[tokio::test]
+async fn one_skip_ends_a_crash_loop_although_clients_retry() {
+    if env::var_os("IS_CHILD").is_some() {
+        return run_node_with_a_fatal_command().await;
+    }
+
+    let site = Site::new(3);
+    let mut supervisors = JoinSet::new();
+    for node in 0..3 {
+        let mut command = Command::new(env::current_exe().unwrap());
+        command
+            .args(["--exact", "admin::one_skip_ends_a_crash_loop_although_clients_retry"])
+            .env("IS_CHILD", "true")
+            .env("QUORATE_DATA", site.dir(node))
+            .env("QUORATE_ADVERTISE", &site.addresses[node])
+            .env("QUORATE_PEERS", site.addresses.join(","))
+            .env("QUORATE_SECRET", &*SECRET)
+            .env("QUORATE_ELECTION_TIMEOUT", "400ms")
+            .current_dir(site.root.path())
+            .stdout(Stdio::null())
+            .kill_on_drop(true);
+        supervisors.spawn(async move { while !command.status().await.unwrap().success() {} });
+    }
+
+    let operator = Operator::of(&site);
+    operator.until_healthy(3).await;
+    fs::write(site.root.path().join("go"), "").unwrap();
+
+    let mut text = String::new();
+    until(async || {
+        text = operator.run("status").await.output;
+        text.contains("(Crashed)")
+    })
+    .await;
+    let words = text.split_once("`quorate cluster ").unwrap().1.split_once('`').unwrap().0;
+    operator.run(&format!("{words} --timeout 80s")).await.text(0);
+
+    for id in 1..=3 {
+        until(async || site.root.path().join(format!("answered-{id}")).exists()).await;
+    }
+    supervisors.shutdown().await;
 }

@@ -168,6 +168,8 @@ async fn it_reports_its_health_rotates_its_secret_and_stops_on_a_signal() {
     let operator = Operator::of(&service.site);
     service.write_secret("too short");
     until(async || operator.run("status").await.output.contains("(Credentials)")).await;
+    let stop = format!("safe-to-stop {}", service.site.addresses[0]);
+    until(async || operator.run(&stop).await.output.contains("could not start again")).await;
 
     let new = secret();
     service.write_secret(&format!("{},{new}", *SECRET));
@@ -185,7 +187,7 @@ async fn it_reports_its_health_rotates_its_secret_and_stops_on_a_signal() {
     let refusal = operator.run(&format!("remove {}", service.site.addresses[leader])).await.text(1);
     operator.run(&format!("remove {}", refusal.split('`').nth(1).unwrap())).await.text(0);
     assert!(!within(nodes[leader].child.wait()).await.unwrap().success());
-    assert!(nodes[leader].log().contains("Removed"));
+    assert!(nodes[leader].log().contains("removed"));
 }
 
 #[tokio::test]

@@ -77,7 +77,14 @@ impl NodeShared {
             let _running = running;
             remove_all(&dir, &prefix, is_partial);
 
-            let file = dir.join(format!("{prefix}{kind}{time}{EXTENSION}"));
+            // Requests in the same second get a number.
+            let mut file = dir.join(format!("{prefix}{kind}{time}{EXTENSION}"));
+            let mut number = 1;
+            while file.exists() {
+                number += 1;
+                file = dir.join(format!("{prefix}{kind}{time}-{number}{EXTENSION}"));
+            }
+
             let file = std::path::absolute(&file).unwrap_or(file);
             backup_file::write_verified(&file, &header, &LeavingRoom::in_dir(&dir, state))?
                 .publish_new(&file)?;
