@@ -398,7 +398,7 @@ async fn run_node_with_a_fatal_command() {
     while !matches!(node.propose_once("key", ()).await, Err(Error::Panicked { .. })) {}
 
     fs::write(format!("answered-{}", node.id()), "").unwrap();
-    pending().await
+    pending::<()>().await;
 }
 
 #[tokio::test]
