@@ -6,7 +6,7 @@ use std::{
     path::Path,
     process::{self, Stdio},
     sync::atomic::{AtomicU64, Ordering::SeqCst},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use quorate::{App, Builder, Error, ProblemKind};
@@ -201,11 +201,31 @@ async fn a_wrong_secret_learns_nothing_and_mistakes_change_nothing() {
 
     assert!(operator.run("remove 9 --json").await.json(1)["error"].as_str().unwrap().contains("no member"));
 
-    // Their names have the same time.
-    let first = operator.run("backup --json").await.json(0);
-    assert_ne!(operator.run("backup --json").await.json(0)["file"], first["file"]);
-
     assert_eq!(node.propose(1).await.unwrap(), 1);
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_backup_gets_a_number_if_its_name_is_taken() {
+    let site = Site::new(1);
+    let node = site.start(0).await;
+    let operator = Operator::of(&site);
+    let back_up = async || operator.run("backup --json").await.json(0)["file"].as_str().unwrap().to_owned();
+    let ending = |time| format!("{}.backup", humantime::format_rfc3339_seconds(time)).replace(':', ".");
+
+    // A name has the time in seconds. Take those of the next ten minutes.
+    let first = back_up().await;
+    let now = SystemTime::now();
+    let stem = &first[..first.len() - ending(now).len()];
+    let taken: Vec<_> =
+        (0..600).map(|seconds| format!("{stem}{}", ending(now + Duration::from_secs(seconds)))).collect();
+    for file in &taken {
+        fs::write(file, "earlier").unwrap();
+    }
+
+    let second = back_up().await;
+    assert!(second.ends_with("-2.backup"), "{second}");
+    assert!(taken.iter().all(|file| fs::read(file).unwrap() == b"earlier"));
     node.shutdown().await;
 }
 
