@@ -30,6 +30,10 @@ PROFILES = """\
 opt-level = 1
 debug = false
 
+# Optimizing this crate's tests takes far longer than running them.
+[profile.dev.package.quorate]
+opt-level = 0
+
 [profile.release]
 opt-level = 1
 incremental = true

@@ -22,6 +22,7 @@ enum Command {
     After(Duration, char),
     Cancel(TimerId),
     Ring(char),
+    All(Vec<Command>),
 }
 
 impl Service for Bell {
@@ -35,6 +36,11 @@ impl Service for Bell {
             Command::After(delay, name) => return Some(cx.schedule(delay, Command::Ring(name))),
             Command::Cancel(timer) => assert!(cx.cancel(timer)),
             Command::Ring(name) => self.0.push(name),
+            Command::All(commands) => {
+                for command in commands {
+                    self.apply(command, cx);
+                }
+            }
         }
         None
     }
@@ -96,4 +102,18 @@ async fn both_kinds_fire_in_order_and_extreme_times_are_safe() {
     assert_eq!(rung(cluster.node(1)).await, "a");
     sleep(100 * SECOND).await;
     assert_eq!(rung(cluster.node(1)).await, "abcde");
+}
+
+#[tokio::test(start_paused = true)]
+async fn timers_that_are_due_together_fire_most_overdue_first() {
+    let cluster = Cluster::start(Bell::default).await.unwrap();
+    let timers = vec![
+        Command::After(Duration::ZERO, 'c'),
+        Command::At(SystemTime::UNIX_EPOCH + SECOND, 'b'),
+        Command::At(SystemTime::UNIX_EPOCH, 'a'),
+    ];
+    cluster.node(0).propose(Command::All(timers)).await.unwrap();
+
+    sleep(SECOND).await;
+    assert_eq!(rung(cluster.node(1)).await, "abc");
 }
