@@ -356,16 +356,15 @@ async fn leader_keeps_the_log_after_a_relayed_snapshot() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_store_that_fails_while_it_receives_a_snapshot_stops_the_node() {
-    let mut cluster = cluster(&small_chunks()).await;
+    let mut cluster = Cluster::in_virtual_time(3).started(|builder| builder.snapshots(often())).await;
     let follower = cluster.others(cluster.leader().await)[0];
     leave_behind(&cluster, follower, 0..300).await;
 
-    // After its idle sync, only the snapshot touches the store.
-    let store = &cluster.stores[&follower];
-    until(|| (store.settled() > 0).then_some(())).await;
-    store.fail("I/O error");
+    // Nodes store each other's checkpoints some seconds after a commit. After that, only the snapshot touches the store.
+    sleep(Duration::from_secs(30)).await;
+    cluster.stores[&follower].fail("I/O error");
     cluster.network.heal();
 
     assert_eq!(within(cluster.node(follower).stopped()).await, crate::failure::storage("I/O error"));
