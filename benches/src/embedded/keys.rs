@@ -2,7 +2,10 @@
 
 use std::{
     path::Path,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::{
+        LazyLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -20,10 +23,12 @@ pub(super) const MAX_KEYS: u32 = 1_000_000;
 /// Returns a new key that is as long as a UUID.
 pub(super) fn next() -> [u8; 36] {
     static COUNT: AtomicU64 = AtomicU64::new(0);
+    // A system call for each key would count as its cost.
+    static PROCESS: LazyLock<u32> = LazyLock::new(std::process::id);
 
     let mut key = [b'-'; 36];
     key[..8].copy_from_slice(&COUNT.fetch_add(1, Relaxed).to_le_bytes());
-    key[8..12].copy_from_slice(&std::process::id().to_le_bytes());
+    key[8..12].copy_from_slice(&PROCESS.to_le_bytes());
     key
 }
 

@@ -6,7 +6,7 @@
     reason = "`Replicate` needs these items, but does not export them"
 )]
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque, btree_map::Entry};
 
 use quorate_core::StateError;
 use smallvec::SmallVec;
@@ -55,9 +55,32 @@ pub struct Keys(Option<Box<Maps>>);
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 struct Maps {
     by_key: HashMap<KeyId, Remembered>,
-    by_expiry: BTreeSet<(u64, KeyId)>,
+    /// The keys of each second, in the order in which they were added. Sorting them would cost more than all the rest.
+    /// A snapshot keeps the order, because it decides which keys an entry removes. No queue is empty.
+    by_expiry: BTreeMap<u64, VecDeque<KeyId>>,
     /// The sum of the keys' hashes.
     hash: u64,
+}
+
+impl Maps {
+    /// Returns the key that expires first, with its expiry.
+    fn first(&self) -> Option<(u64, KeyId)> {
+        let (expiry, queue) = self.by_expiry.first_key_value()?;
+        Some((*expiry, *queue.front()?))
+    }
+
+    /// The key is the first of its queue, unless it is used again before its turn has come.
+    fn dequeue(&mut self, key: &KeyId, expiry: u64) {
+        let Entry::Occupied(mut second) = self.by_expiry.entry(expiry) else { return };
+        let queue = second.get_mut();
+
+        if let Some(position) = queue.iter().position(|queued| queued == key) {
+            queue.remove(position);
+        }
+        if queue.is_empty() {
+            second.remove();
+        }
+    }
 }
 
 impl Keys {
@@ -70,13 +93,13 @@ impl Keys {
 
     /// Returns the keys in the order of their expiry.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&KeyId, &Remembered)> {
-        self.0.iter().flat_map(|maps| maps.by_expiry.iter().map(|(_, key)| (key, &maps.by_key[key])))
+        self.0.iter().flat_map(|maps| maps.by_expiry.values().flatten().map(|key| (key, &maps.by_key[key])))
     }
 
     pub(super) fn add(&mut self, key: KeyId, remembered: Remembered) {
         let maps = self.0.get_or_insert_default();
         maps.hash = maps.hash.wrapping_add(remembered.hash(&key));
-        maps.by_expiry.insert((remembered.expiry, key));
+        maps.by_expiry.entry(remembered.expiry).or_default().push_back(key);
         maps.by_key.insert(key, remembered);
     }
 }
@@ -99,7 +122,7 @@ impl KeyStore for Keys {
         if let Some(maps) = &mut self.0
             && let Some(removed) = maps.by_key.remove(key)
         {
-            maps.by_expiry.remove(&(expiry, *key));
+            maps.dequeue(key, expiry);
             maps.hash = maps.hash.wrapping_sub(removed.hash(key));
         }
         self.0.take_if(|maps| maps.by_key.is_empty());
@@ -108,8 +131,8 @@ impl KeyStore for Keys {
 
     fn remove_expired(&mut self, now: u64, limit: usize) -> Result<(), StateError> {
         for _ in 0..limit {
-            match self.0.as_ref().and_then(|maps| maps.by_expiry.first()) {
-                Some(&(expiry, key)) if expiry <= now => self.remove(&key, expiry)?,
+            match self.0.as_ref().and_then(|maps| maps.first()) {
+                Some((expiry, key)) if expiry <= now => self.remove(&key, expiry)?,
                 Some(_) | None => break,
             }
         }

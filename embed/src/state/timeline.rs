@@ -289,6 +289,30 @@ mod tests {
         assert!((1..bytes.len()).all(|length| Timeline::read(&mut &bytes[..length]).is_err()));
     }
 
+    #[test]
+    fn keys_expire_in_the_same_order_after_a_snapshot() {
+        let mut original = Timeline::NEW;
+        for (key, expiry) in [(5, 9), (3, 8), (4, 8), (1, 8), (2, 8), (6, 7)] {
+            original.keys.add([key; 16], Remembered { command_hash: 0, expiry, reply: [][..].into() });
+        }
+        original.keys.remove(&[4; 16], 8).unwrap();
+
+        let mut bytes = Vec::new();
+        original.write(&mut bytes).unwrap();
+        let restored = Timeline::read(&mut &bytes[..]).unwrap();
+
+        for mut timeline in [original, restored] {
+            let mut left_after = |now, limit| {
+                timeline.keys.remove_expired(now, limit).unwrap();
+                timeline.keys.iter().map(|(key, _)| key[0]).collect::<Vec<_>>()
+            };
+            assert_eq!(left_after(8, 2), [1, 2, 5]);
+            assert_eq!(left_after(8, 9), [5]);
+            assert!(left_after(9, 9).is_empty());
+            assert_eq!(timeline, Timeline::NEW);
+        }
+    }
+
     /// A node that still sees a member of the first release proposes such an entry.
     #[test]
     fn a_timer_from_an_entry_without_a_stamp_starts_at_the_next_stamp() {
