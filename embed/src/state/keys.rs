@@ -55,7 +55,7 @@ pub struct Keys(Option<Box<Maps>>);
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 struct Maps {
     by_key: HashMap<KeyId, Remembered>,
-    /// The keys of each second, in the order in which they were added. Sorting them would cost more than all the rest.
+    /// The keys of each second, in the order in which they were added. That is cheaper than sorting them.
     /// A snapshot keeps the order, because it decides which keys an entry removes. No queue is empty.
     by_expiry: BTreeMap<u64, VecDeque<KeyId>>,
     /// The sum of the keys' hashes.
