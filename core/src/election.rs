@@ -3,7 +3,7 @@
 use alloc::{boxed::Box, vec::Vec};
 
 use crate::{
-    Claims, Event, HardState, Instant, LogId, NodeId, Outcome, Rejected, RequestId, Run, Term, Tokens,
+    Claims, Event, HardState, Index, Instant, LogId, NodeId, Outcome, Rejected, RequestId, Run, Term, Tokens,
     WriteSeq,
     backlog::Backlog,
     collections::queue::Queue,
@@ -45,9 +45,11 @@ impl Raft {
         if !self.may_lead() {
             return Err(Rejected::NotVoter);
         }
+        // A candidate votes for itself, and the leader's lease assumes that this node votes for nobody yet.
         if self.config.lease_reads && self.hears_leader() {
             return Err(Rejected::Leased);
         }
+
         self.on_election_timeout();
         self.wake();
         Ok(())
@@ -61,12 +63,18 @@ impl Raft {
         if self.config.lease_reads {
             return Err(Rejected::Leased);
         }
+
+        // This ends leader stickiness, so the next candidate need not wait for this node's timeout.
         self.heard = None;
+
         if let Role::Follower(follower) = &mut self.role {
             follower.leader = None;
+
+            // These reads wait for that leader's reply, or for entries from it.
             let outcome = Outcome::Refused { leader: None };
             follower.reads.end(outcome, &mut self.outbox);
             self.applying.end_reads_beyond(self.commit, outcome, &mut self.outbox);
+
             self.announce_leader(None);
             self.wake();
         }
@@ -75,17 +83,22 @@ impl Raft {
 
     /// Starts an election, or a pre-vote, if this node is eligible.
     pub(crate) fn on_election_timeout(&mut self) {
-        if !self.may_lead() || self.hard_state.term.next().is_none() {
+        let has_next_term = self.hard_state.term.next().is_some();
+        if !self.may_lead() || !has_next_term {
             // This node cannot campaign, but it still forgets the silent leader, so that waiting requests
             // find out.
             self.become_follower(self.hard_state.term, None);
-            return self.wake_leader();
+            self.wake_leader();
+            return;
         }
+
         if !self.outbox.is_hard_state_durable() {
             // The previous term is not durable yet. A new one would only queue another write, and its vote
             // requests could not be sent.
-            return self.postpone_election();
+            self.postpone_election();
+            return;
         }
+
         if self.config.pre_vote {
             self.become_pre_candidate();
         } else {
@@ -102,7 +115,12 @@ impl Raft {
     pub(crate) fn may_lead(&self) -> bool {
         let me = self.config.id;
         let (index, membership) = self.memberships.current_entry();
-        membership.is_voter(me) || index > self.commit && self.memberships.at(index.prev()).is_voter(me)
+        if membership.is_voter(me) {
+            return true;
+        }
+
+        let is_uncommitted = index > self.commit;
+        is_uncommitted && self.memberships.at(index.prev()).is_voter(me)
     }
 
     fn postpone_election(&mut self) {
@@ -119,34 +137,48 @@ impl Raft {
     /// (dissertation 9.6).
     fn become_pre_candidate(&mut self) {
         self.leave_role();
+
+        // The term does not change, so an id tells this pre-vote's replies from those of an earlier one.
         let id = self.request_ids.next();
         let deadline = self.now.plus(self.random_timeout());
+
+        // A pre-vote promises nothing, so its own counts without a write.
         let mut votes = Votes::default();
         votes.record(self.config.id, true);
         self.role = Role::PreCandidate(PreCandidate { id, votes, deadline });
         self.announce_role();
+
         let last = self.log.last();
         self.ask_voters(&Body::PreVote { id, last });
+
+        // A sole voter has already won.
         self.count_pre_votes();
     }
 
     /// Increments the term and votes for itself. Both must be durable before any node acts on them, including
     /// this one (paper §5.2; contract rule 5).
+    ///
+    /// `transfer` says that the leader has asked for this election (dissertation 3.10).
     pub(crate) fn become_candidate(&mut self, transfer: bool) {
         let Some(term) = self.hard_state.term.next() else {
             return;
         };
+
         self.leave_role();
         self.enter_term(term, Some(self.config.id));
         let deadline = self.now.plus(self.random_timeout());
+
+        // Its own vote waits for the same write as its requests: the term, the vote and the log they describe.
         let last = self.log.last();
         let claims = Claims { hard_state: true, log: Some(last.index) };
         let own_vote = self.outbox.required_write(claims, &self.log).unwrap_or(WriteSeq(0));
         self.role = Role::Candidate(Candidate { votes: Votes::default(), own_vote, deadline });
         self.announce_role();
+
         self.ask_voters(&Body::Vote { last, commit: self.commit_id(), transfer });
     }
 
+    /// Sends `body` to every other voter. Learners have no vote (dissertation 4.2.1).
     pub(crate) fn ask_voters(&mut self, body: &Body) {
         for id in self.memberships.current().members() {
             if id != self.config.id && self.memberships.current().is_voter(id) {
@@ -158,28 +190,47 @@ impl Raft {
     /// The RequestVote receiver (paper Figure 2), for a request of the current term.
     pub(crate) fn on_vote(&mut self, from: NodeId, last: LogId, transfer: bool) {
         let HardState { term, vote } = self.hard_state;
-        // Candidates and leaders need no special case: they have already voted for themselves.
-        let transfer = transfer && self.memberships.current().is_voter(from);
-        let free = vote.is_none() && (transfer || !self.withholds_vote()) || vote == Some(from);
-        let granted = free && self.is_up_to_date(last);
+
+        // Only a voter can be the target of a leadership transfer.
+        let is_transfer = transfer && self.memberships.current().is_voter(from);
+        let may_vote = match vote {
+            // One vote per term (§5.2). The same candidate may ask again, in case the reply was lost.
+            // Candidates and leaders have voted for themselves.
+            Some(candidate) => candidate == from,
+            // Do not help to depose a live leader, unless it is handing over (dissertation 4.2.3).
+            None => is_transfer || !self.withholds_vote(),
+        };
+
+        // The election restriction (§5.4.1): a leader must have every committed entry.
+        let granted = may_vote && self.is_up_to_date(last);
+
+        // The outbox holds the reply back until the vote is durable. A repeated grant needs no second write.
         if granted && vote.is_none() {
             self.write_hard_state(term, Some(from));
         }
+
         if granted {
-            // Granting a vote resets the election timer (paper §5.2).
+            // Give the candidate time to win: end this node's pre-vote, and reset its timer (Figure 2).
             if matches!(self.role, Role::PreCandidate(_)) {
                 self.become_follower(term, None);
             }
             self.reset_election_timer();
         }
+
         self.send(from, Body::VoteReply { granted, commit: self.commit_id() });
     }
 
     /// Differs from the paper: vote requests and replies carry the sender's last committed entry. A receiver
     /// that has the same entry can commit it too.
     pub(crate) fn learn_commit(&mut self, from: NodeId, commit: LogId) {
-        let follows = !matches!(self.role, Role::Leader(_));
-        if follows && self.memberships.current().contains(from) && self.log.contains(commit) {
+        // A leader commits only by the commit rule, and only a member's word counts.
+        let is_leader = matches!(self.role, Role::Leader(_));
+        if is_leader || !self.memberships.current().contains(from) {
+            return;
+        }
+
+        // Logs that share an entry are identical up to it (Log Matching, §5.3).
+        if self.log.contains(commit) {
             self.commit_up_to(commit.index);
         }
     }
@@ -197,8 +248,11 @@ impl Raft {
     /// Tells `from` whether this node would vote for it in the term after `term` (dissertation 9.6). The
     /// reply is not binding, and changes neither the term nor the vote.
     pub(crate) fn on_pre_vote(&mut self, from: NodeId, term: Term, id: RequestId, last: LogId) {
-        let new_term = term.next().is_some_and(|campaign| campaign > self.hard_state.term);
-        let granted = new_term && !self.hears_leader_for_votes() && self.is_up_to_date(last);
+        // This node has cast no vote in a term that it has not reached. The other two conditions are those of
+        // a real vote.
+        let is_new_term = term.next().is_some_and(|campaign| campaign > self.hard_state.term);
+        let granted = is_new_term && !self.hears_leader_for_votes() && self.is_up_to_date(last);
+
         self.send(from, Body::PreVoteReply { id, granted });
         self.stay_awake(from);
     }
@@ -208,14 +262,18 @@ impl Raft {
             // A reply from a higher term shows that this node is behind. The term may not be durable on the
             // sender, but adopting it is safe: this node persists it before sending anything that depends on
             // it.
-            return self.become_follower(term, None);
+            self.become_follower(term, None);
+            return;
         }
+
         let Role::PreCandidate(candidate) = &mut self.role else {
             return;
         };
+        // A late reply to an earlier pre-vote says nothing about the voter's present state.
         if candidate.id != id {
             return;
         }
+
         candidate.votes.record(from, granted);
         self.count_pre_votes();
     }
@@ -224,6 +282,7 @@ impl Raft {
         let Role::Candidate(candidate) = &mut self.role else {
             return;
         };
+
         candidate.votes.record(from, granted);
         self.count_votes();
     }
@@ -234,7 +293,9 @@ impl Raft {
         let Role::Candidate(candidate) = &mut self.role else {
             return;
         };
-        if candidate.votes.of(me).is_none() && self.outbox.is_durable(candidate.own_vote) {
+
+        let is_counted = candidate.votes.of(me).is_some();
+        if !is_counted && self.outbox.is_durable(candidate.own_vote) {
             candidate.votes.record(me, true);
             self.count_votes();
         }
@@ -244,6 +305,7 @@ impl Raft {
         let Role::PreCandidate(candidate) = &self.role else {
             return;
         };
+
         match quorum::vote_outcome(self.memberships.current(), |id| candidate.votes.of(id)) {
             VoteOutcome::Won => self.become_candidate(false),
             VoteOutcome::Lost => self.become_follower(self.hard_state.term, None),
@@ -257,6 +319,7 @@ impl Raft {
         let Role::Candidate(candidate) = &self.role else {
             return;
         };
+
         match quorum::vote_outcome(self.memberships.current(), |id| candidate.votes.of(id)) {
             // No request is sent before the candidate's own vote is durable, so these grants are invalid: a
             // crash could still erase the term.
@@ -268,16 +331,24 @@ impl Raft {
     }
 
     fn become_leader(&mut self) {
-        let (term, now) = (self.hard_state.term, self.now);
-        let end = self.log.last().index;
-        // A commit index carried by the votes may have shown that this node was removed.
-        if end.next() >= crate::Index::LIMIT || !self.may_lead() {
-            return self.become_follower(term, None);
+        let term = self.hard_state.term;
+        let now = self.now;
+        let last_index = self.log.last().index;
+        let term_start = last_index.next();
+
+        // A leader must be able to append its first entry. Also, a commit index carried by the votes may have
+        // shown that this node was removed.
+        let is_log_full = term_start >= Index::LIMIT;
+        if is_log_full || !self.may_lead() {
+            self.become_follower(term, None);
+            return;
         }
+
         self.leave_role();
         self.role = Role::Leader(Box::new(Leader {
-            term_start: end.next(),
-            peers: self.peers_from(end.next()),
+            term_start,
+            // nextIndex starts just after the leader's last entry, and backs up on conflicts (§5.3).
+            peers: self.peers_from(term_start),
             heartbeat_due: now.plus(self.timing.heartbeat),
             quorum_due: now.plus(self.timing.election),
             round: 0,
@@ -287,20 +358,24 @@ impl Raft {
             rounds: Queue::new(),
             told_to_campaign: false,
             change: None,
+            // The previous leader may have left a membership change unfinished.
             unsettled: true,
-            idle: Idle { since: now, last: end.next() },
+            idle: Idle { since: now, last: term_start },
             quiescing: 0,
         }));
         self.announce_role();
         self.announce_leader(Some(self.config.id));
+
         // Entries of earlier terms can be committed only through an entry of this term (paper §5.4.2, §8).
-        let first = if end == crate::Index(0) {
+        let first = if last_index == Index(0) {
             // The first entry of a log records the membership, whatever each node was started with.
-            Run::membership(term, end.next(), self.memberships.current())
+            Run::membership(term, term_start, self.memberships.current())
         } else {
-            Run::noop(term, end.next())
+            Run::noop(term, term_start)
         };
         self.append(first);
+
+        // Heartbeats establish its authority, and prevent new elections (§5.2).
         self.broadcast_heartbeat();
         self.broadcast_append();
         self.advance_commit();
@@ -309,16 +384,22 @@ impl Raft {
     /// Becomes a follower of `leader`, if known, in `term`, which is the current term or a later one.
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
         self.leave_role();
+
+        // A vote belongs to one term, so a new term starts without one.
         if term > self.hard_state.term {
             self.enter_term(term, None);
         }
-        let timeout = self.random_timeout().saturating_add(self.timing.patience);
+
         // Differs from the paper, which does not say whether a higher term resets the election timer. Here
         // only hearing from a leader or granting a vote does (§5.2). Otherwise a node that campaigns
         // repeatedly but cannot win would keep the nodes that can win from ever campaigning.
-        let now = self.now;
-        let begun = self.election_deadline().filter(|begun| leader.is_none() && *begun > now);
-        let deadline = self.now.plus(timeout).min(begun.unwrap_or(Instant(u64::MAX)));
+        let timeout = self.random_timeout().saturating_add(self.timing.patience);
+        let restarted = self.now.plus(timeout);
+        let deadline = match self.election_deadline() {
+            Some(running) if leader.is_none() && running > self.now => running.min(restarted),
+            Some(_) | None => restarted,
+        };
+
         self.role = Role::Follower(Follower { leader, timeout, deadline, reads: ForwardedReads::default() });
         self.announce_role();
         self.announce_leader(leader);
@@ -332,29 +413,40 @@ impl Raft {
         let Role::Leader(leader) = &self.role else {
             return Err(Rejected::NotLeader { leader: self.leader() });
         };
-        if self.asleep || leader.quiescing > 0 {
-            // Sleeping followers have no election timer, so wake them first.
+
+        // Sleeping followers have no election timer, so wake them first.
+        let followers_may_sleep = self.asleep || leader.quiescing > 0;
+        if followers_may_sleep {
             self.broadcast_heartbeat();
         }
+
         self.become_follower(self.hard_state.term, None);
+
         let timeout = self.random_timeout().saturating_add(self.timing.election);
-        self.wait_for(timeout);
+        self.set_election_timeout(timeout);
         Ok(())
     }
 
     /// Resolves or discards the pending work of the current role.
     fn leave_role(&mut self) {
         self.end_sleep();
+
         let outcome = Outcome::Refused { leader: None };
         match &mut self.role {
             Role::Leader(leader) => {
                 leader.reads.end(outcome, &mut self.outbox);
+
+                // The change is in the log, and the next leader may still commit it.
                 if let Some(change) = leader.change.take() {
                     self.outbox.resolve(Tokens::one(change.token), Outcome::Unknown);
                 }
+
+                // Once TimeoutNow is sent, stepping down is part of the transfer, which stays pending until
+                // the next leader is known.
                 if self.transfer.as_ref().is_some_and(|transfer| !transfer.told) {
                     self.end_transfer(outcome);
                 }
+
                 self.applying.abandon_uncommitted(self.commit, &mut self.outbox);
             }
             Role::Follower(follower) => {
@@ -362,14 +454,18 @@ impl Raft {
                 self.applying.end_reads_beyond(self.commit, outcome, &mut self.outbox);
             }
             Role::PreCandidate(_) => {}
+            // Vote requests that still wait for the disk would collect votes that nobody counts.
             Role::Candidate(_) => self.outbox.forget_candidacy(),
         }
+
         self.announce_leader(None);
     }
 
     fn enter_term(&mut self, term: Term, vote: Option<NodeId>) {
+        // Heartbeat rounds, and messages that still wait for the disk, belong to the previous term.
         self.round_heard = 0;
         self.outbox.forget_parked();
+
         self.write_hard_state(term, vote);
     }
 
@@ -381,6 +477,7 @@ impl Raft {
     /// Returns whether a log that ends at `last` is at least as up-to-date as this one: it has a higher last
     /// term, or the same last term and is no shorter (paper §5.4.1).
     fn is_up_to_date(&self, last: LogId) -> bool {
+        // A `LogId` is ordered by its term first, and then by its index.
         last >= self.log.last()
     }
 
@@ -394,6 +491,7 @@ impl Raft {
         if self.now < self.no_vote_before {
             return true;
         }
+
         match &self.role {
             Role::Leader(_) => true,
             Role::Follower(_) => self.heard.is_some_and(|heard| self.now.since(heard) < self.timing.election),
@@ -416,14 +514,15 @@ impl Raft {
     /// Restarts a follower's election timer with a new random timeout.
     pub(crate) fn draw_election_timeout(&mut self) {
         let timeout = self.random_timeout().saturating_add(self.timing.patience);
-        self.wait_for(timeout);
+        self.set_election_timeout(timeout);
     }
 
-    fn wait_for(&mut self, us: u64) {
+    /// Restarts a follower's election timer with a `timeout` in µs.
+    fn set_election_timeout(&mut self, timeout: u64) {
         let now = self.now;
         if let Role::Follower(follower) = &mut self.role {
-            follower.timeout = us;
-            follower.deadline = now.plus(us);
+            follower.timeout = timeout;
+            follower.deadline = now.plus(timeout);
         }
     }
 
@@ -440,7 +539,7 @@ impl Raft {
     /// If another node, possibly this one, is already the leader of this term.
     #[inline(always)]
     pub(crate) fn follow(&mut self, from: NodeId) -> Result<(), Rejected> {
-        // Fast path: the message comes from the known leader.
+        // Fast path: the message comes from the known leader, and there is no sleep to end.
         if let Role::Follower(follower) = &mut self.role
             && follower.leader == Some(from)
             && !self.asleep
@@ -449,25 +548,30 @@ impl Raft {
             self.heard = Some(self.now);
             return Ok(());
         }
-        self.follow_anew(from)
+
+        self.follow_slow_path(from)
     }
 
     #[cold]
-    fn follow_anew(&mut self, from: NodeId) -> Result<(), Rejected> {
+    fn follow_slow_path(&mut self, from: NodeId) -> Result<(), Rejected> {
         match &self.role {
+            // A term has at most one leader (Election Safety, §5.2), so a second one is faulty.
             Role::Leader(_) => return Err(Rejected::Unexpected { from }),
             Role::Follower(follower) => match follower.leader {
                 Some(leader) if leader != from => return Err(Rejected::Unexpected { from }),
                 Some(_) => {}
                 None => self.adopt_leader(from),
             },
+            // Another node has won this term's election (§5.2).
             Role::PreCandidate(_) | Role::Candidate(_) => {
                 self.become_follower(self.hard_state.term, Some(from));
             }
         }
+
         self.heard = Some(self.now);
         self.reset_election_timer();
         self.wake();
+
         // After a restart, a state machine that flushes rarely may be behind the commit index known from the
         // snapshot. In an idle group, nothing else would trigger applying those entries.
         self.advance_apply();
@@ -481,27 +585,39 @@ impl Raft {
         self.announce_leader(Some(from));
     }
 
+    /// Reports the term and the role, if either has changed.
     fn announce_role(&mut self) {
-        let (term, role) = (self.hard_state.term, self.role());
+        let term = self.hard_state.term;
+        let role = self.role();
+
         if self.announced_role != Some((term, role)) {
             self.announced_role = Some((term, role));
             self.outbox.event(Event::Role { term, role });
         }
     }
 
+    /// Reports the leader of the current term, if it has changed.
     pub(crate) fn announce_leader(&mut self, leader: Option<NodeId>) {
-        let news = (self.hard_state.term, leader);
-        // Report the absence of a leader only if one was known before.
-        if news == self.announced_leader || leader.is_none() && self.announced_leader.1.is_none() {
+        let term = self.hard_state.term;
+        let (announced_term, announced) = self.announced_leader;
+
+        let is_repeated = match leader {
+            Some(_) => term == announced_term && leader == announced,
+            // The absence of a leader is reported once, however many terms pass without one.
+            None => announced.is_none(),
+        };
+        if is_repeated {
             return;
         }
-        self.announced_leader = news;
+
+        self.announced_leader = (term, leader);
         if let Some(leader) = leader {
             self.note_leader_for_transfer(leader);
         }
-        self.outbox.event(Event::Leader { term: news.0, leader });
+        self.outbox.event(Event::Leader { term, leader });
     }
 
+    /// Returns when the election timer expires. A leader has none.
     pub(crate) fn election_deadline(&self) -> Option<Instant> {
         match &self.role {
             Role::Follower(Follower { deadline, .. })

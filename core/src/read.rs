@@ -21,6 +21,7 @@ use crate::{
     collections::queue::Queue,
     message::Body,
     outbox::Outbox,
+    quorum,
     raft::{Raft, Role},
 };
 
@@ -40,7 +41,7 @@ pub(crate) enum Reader {
 pub(crate) struct LeaderReads {
     /// Reads that arrived before the first commit of the term, while the commit index may still be stale.
     early: Queue<Reader>,
-    /// Reads in arrival order, each with the round that confirms it and its read index.
+    /// Reads in arrival order, each with the round that confirms it and its read index. Neither decreases.
     waiting: Queue<(u64, Index, Reader)>,
 }
 
@@ -105,6 +106,7 @@ impl ForwardedReads {
         self.asked.as_ref().map_or(0, |asked| asked.tokens.len()).saturating_add(self.queued.len())
     }
 
+    /// Returns when the request in flight is due for a retry.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.asked.as_ref().map(|asked| asked.again)
     }
@@ -112,7 +114,9 @@ impl ForwardedReads {
     /// Resolves all reads with `outcome`.
     pub(crate) fn end(&mut self, outcome: Outcome, outbox: &mut Outbox) {
         let asked = self.asked.take().map(|asked| asked.tokens).unwrap_or_default();
-        for token in asked.iter().chain(core::mem::take(&mut self.queued).iter()) {
+        let queued = core::mem::take(&mut self.queued);
+
+        for token in asked.iter().chain(queued.iter()) {
             outbox.resolve(Tokens::one(*token), outcome);
         }
     }
@@ -128,21 +132,28 @@ impl Raft {
             return Err(Rejected::Overloaded { what: Resource::Reads, bound: self.config.max_reads as u64 });
         }
         self.outbox.set_idle(false);
-        let leased = kind == ReadKind::Lease && self.has_lease();
+
+        let uses_lease = kind == ReadKind::Lease && self.has_lease();
         match &mut self.role {
-            Role::Leader(leader) if leased => {
+            // No other leader can exist during the lease, so the commit index is current (dissertation 6.4.1).
+            Role::Leader(leader) if uses_lease => {
                 leader.idle.since = self.now;
                 self.applying.confirm(token, self.commit, &mut self.outbox);
             }
             Role::Leader(_) => self.lead_read(Reader::Here(token)),
+
+            // A follower's commit index may lag. The read cannot join a request in flight either, because the
+            // leader may have chosen that index before this read arrived.
             Role::Follower(follower) if follower.leader.is_some() => {
                 follower.reads.queued.push_back(token);
                 self.forward_reads();
             }
+
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
                 return Err(Rejected::NoLeader { term: self.hard_state.term });
             }
         }
+
         if self.asleep {
             self.wake();
         }
@@ -158,14 +169,17 @@ impl Raft {
         if index >= Index::LIMIT {
             return Err(Rejected::Exhausted);
         }
+
         // These reads have their own limit, because they may wait indefinitely and must not block the others.
         if self.applying.reads_at_least() >= self.config.max_reads {
             return Err(Rejected::Overloaded { what: Resource::Reads, bound: self.config.max_reads as u64 });
         }
+
         self.applying.read_at_least(token, index, &mut self.outbox);
         Ok(())
     }
 
+    /// Returns the number of reads that wait for confirmation, or for their read index to be applied.
     pub(crate) fn pending_reads(&self) -> usize {
         let unconfirmed = match &self.role {
             Role::Leader(leader) => leader.reads.len(),
@@ -177,20 +191,23 @@ impl Raft {
 
     /// Returns whether this node is a leader that may serve reads from its lease.
     fn has_lease(&self) -> bool {
-        match &self.role {
-            Role::Leader(leader) => {
-                self.commit >= leader.term_start && self.lease_until().is_some_and(|end| self.now < end)
-            }
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => false,
-        }
+        let Role::Leader(leader) = &self.role else { return false };
+
+        // A lease shows that this node still leads, but not that its commit index is current (§8).
+        let has_committed_in_term = self.commit >= leader.term_start;
+        has_committed_in_term && self.lease_until().is_some_and(|end| self.now < end)
     }
 
     /// Returns when the lease from the newest round acknowledged by a quorum expires.
     pub(crate) fn lease_until(&self) -> Option<Instant> {
         let Role::Leader(leader) = &self.role else { return None };
+
+        // After TimeoutNow, followers vote for the transfer's target although they hear this leader.
         if !self.config.lease_reads || leader.told_to_campaign {
             return None;
         }
+
+        // The lease runs from when the round was sent, since no follower can have received it earlier.
         let confirmed = self.confirmed_round();
         let newest = leader.rounds.iter().rev().find(|(round, _)| *round <= confirmed);
         newest.map(|(_, sent)| sent.plus(self.timing.lease))
@@ -198,21 +215,23 @@ impl Raft {
 
     /// Records the send time of a heartbeat round, from which a lease is measured.
     pub(crate) fn note_round(&mut self) {
-        if !self.config.lease_reads {
+        // While the clock is held after going backwards, it does not measure elapsed time.
+        if !self.config.lease_reads || self.clock_held {
             return;
         }
-        let (now, lease, confirmed) = (self.now, self.timing.lease, self.confirmed_round());
+
+        let confirmed = self.confirmed_round();
         let Role::Leader(leader) = &mut self.role else { return };
-        // While the clock is held after going backwards, it does not measure elapsed time.
-        if !self.clock_held {
-            leader.rounds.push_back((leader.round, now));
-            // The newest round acknowledged by a quorum supersedes the earlier ones.
-            let said =
-                |rounds: &Queue<(u64, Instant)>| rounds.get(1).is_some_and(|(next, _)| *next <= confirmed);
-            let over = |(_, sent): &(u64, Instant)| sent.plus(lease) <= now;
-            while said(&leader.rounds) || leader.rounds.front().is_some_and(over) {
-                leader.rounds.pop_front();
+        leader.rounds.push_back((leader.round, self.now));
+
+        // Drop the rounds that can no longer give the longest lease. This bounds the queue.
+        while let Some((_, sent)) = leader.rounds.front().copied() {
+            let is_superseded = leader.rounds.get(1).is_some_and(|(next, _)| *next <= confirmed);
+            let has_expired = sent.plus(self.timing.lease) <= self.now;
+            if !is_superseded && !has_expired {
+                break;
             }
+            leader.rounds.pop_front();
         }
     }
 
@@ -227,70 +246,97 @@ impl Raft {
     /// Handles a follower's ReadIndex request.
     pub(crate) fn on_read_index(&mut self, from: NodeId, id: RequestId) {
         if !matches!(self.role, Role::Leader(_)) {
-            return self.send(from, Body::ReadIndexReply { id, index: None });
+            self.send(from, Body::ReadIndexReply { id, index: None });
+            return;
         }
+
         // Over the limit, drop the request as the network might. The follower retries.
         if self.pending_reads() < self.config.max_reads {
             self.lead_read(Reader::There { from, id });
         }
     }
 
+    /// Starts ReadIndex on the leader. The steps are those of dissertation 6.4.
     fn lead_read(&mut self, reader: Reader) {
-        let (commit, now) = (self.commit, self.now);
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
-        leader.idle.since = now;
+        leader.idle.since = self.now;
         self.outbox.set_idle(false);
-        if commit < leader.term_start {
-            return leader.reads.early.push_back(reader);
+
+        // A new leader has all committed entries, but learns which they are only by committing one of its
+        // own term (step 1; paper §8).
+        let has_committed_in_term = self.commit >= leader.term_start;
+        if !has_committed_in_term {
+            leader.reads.early.push_back(reader);
+            return;
         }
-        // Differs from the dissertation, which runs a round for follower reads too (6.4). The follower was
-        // still in this term after the read arrived. If it forms a quorum with the leader, no newer leader
-        // can have committed anything before then.
+
+        // Every write that completed before this read is at or below the commit index (step 2).
+        let read_index = self.commit;
+
+        // Differs from the dissertation, which runs a round for follower reads too. The follower was still in
+        // this term after the read arrived. If it forms a quorum with the leader, no newer leader can have
+        // committed anything before then.
         if let Reader::There { from, id } = reader
             && self.is_quorum(|voter| voter == from)
         {
             // The follower may have reported earlier that it was asleep, and there is no round to wake the
             // others.
             self.stay_awake(from);
-            return self.send(from, Body::ReadIndexReply { id, index: Some(commit) });
+            self.send(from, Body::ReadIndexReply { id, index: Some(read_index) });
+            return;
         }
+
+        // A quorum must confirm that this node still leads (step 3). A round in flight was sent before this
+        // read arrived, so only the next one can.
         let Role::Leader(leader) = &mut self.role else { return };
-        // A round in flight was sent before this read arrived, so it cannot confirm the read.
-        let needed = leader.round.saturating_add(1);
-        leader.reads.waiting.push_back((needed, commit, reader));
+        let next_round = leader.round.saturating_add(1);
+        leader.reads.waiting.push_back((next_round, read_index, reader));
         self.advance_reads();
     }
 
     /// After the first commit of the term, assigns that commit index to the reads that arrived earlier.
     pub(crate) fn release_early_reads(&mut self) {
-        let commit = self.commit;
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
         if leader.reads.early.is_empty() {
             return;
         }
-        let needed = leader.round.saturating_add(1);
-        for reader in core::mem::take(&mut leader.reads.early).iter().copied() {
-            leader.reads.waiting.push_back((needed, commit, reader));
+
+        // The round in flight may have been answered before these reads arrived.
+        let next_round = leader.round.saturating_add(1);
+        let early = core::mem::take(&mut leader.reads.early);
+        for reader in early.iter().copied() {
+            leader.reads.waiting.push_back((next_round, self.commit, reader));
         }
+
         self.advance_reads();
     }
 
     /// Releases confirmed reads, and starts the next round if one is needed and none is in flight.
     pub(crate) fn advance_reads(&mut self) {
-        if !matches!(&self.role, Role::Leader(leader) if !leader.reads.waiting.is_empty()) {
+        let Role::Leader(leader) = &self.role else { return };
+        if leader.reads.waiting.is_empty() {
             return;
         }
         self.confirm_reads();
+
         let Role::Leader(leader) = &self.role else { return };
-        if leader.reads.wants_round_after(leader.round) && self.confirmed_round() >= leader.round {
-            self.broadcast_heartbeat();
-            // A sole voter confirms its own round immediately.
-            self.confirm_reads();
+        if !leader.reads.wants_round_after(leader.round) {
+            return;
         }
+
+        // One round at a time, so that all reads that arrive during it share the next.
+        let is_round_in_flight = self.confirmed_round() < leader.round;
+        if is_round_in_flight {
+            return;
+        }
+
+        self.broadcast_heartbeat();
+        // A sole voter confirms its own round immediately.
+        self.confirm_reads();
     }
 
     /// Returns the newest round that a quorum of the current membership has acknowledged.
@@ -298,7 +344,9 @@ impl Raft {
         let Role::Leader(leader) = &self.role else {
             return 0;
         };
-        crate::quorum::reached(self.memberships.current(), |id| {
+
+        // The leader acknowledges its own rounds. That counts only while it is a voter (§6).
+        quorum::reached(self.memberships.current(), |id| {
             if id == self.config.id {
                 leader.round
             } else {
@@ -307,13 +355,17 @@ impl Raft {
         })
     }
 
+    /// Releases the reads whose round a quorum has acknowledged.
     fn confirm_reads(&mut self) {
         let confirmed = self.confirmed_round();
+
         while let Role::Leader(leader) = &mut self.role
             && let Some((needed, index, reader)) = leader.reads.waiting.front().copied()
             && needed <= confirmed
         {
             leader.reads.waiting.pop_front();
+
+            // The reader's node serves the read once it has applied `index` (dissertation 6.4, step 4).
             match reader {
                 Reader::Here(token) => self.applying.confirm(token, index, &mut self.outbox),
                 Reader::There { from, id } => {
@@ -325,32 +377,36 @@ impl Raft {
 
     /// Sends one ReadIndex request for all queued reads, unless a request is already in flight.
     pub(crate) fn forward_reads(&mut self) {
-        let again = self.now.plus(self.timing.heartbeat);
         let Role::Follower(follower) = &mut self.role else {
             return;
         };
         let Some(leader) = follower.leader else { return };
+
+        // One request at a time, so that all reads that arrive during it share the next.
         if follower.reads.asked.is_some() || follower.reads.queued.is_empty() {
             return;
         }
+
         let tokens = core::mem::take(&mut follower.reads.queued);
         let id = self.request_ids.next();
+        let again = self.now.plus(self.timing.heartbeat);
         follower.reads.asked = Some(Box::new(Asked { first: id, latest: id, tokens, again }));
+
         self.send(leader, Body::ReadIndex { id });
     }
 
     /// Retries an unanswered ReadIndex request under a new id.
     pub(crate) fn retry_read_index(&mut self) {
-        let again = self.now.plus(self.timing.heartbeat);
         let Role::Follower(follower) = &mut self.role else {
             return;
         };
-        let (Some(leader), Some(asked)) = (follower.leader, &mut follower.reads.asked) else {
-            return;
-        };
+        let Some(leader) = follower.leader else { return };
+        let Some(asked) = &mut follower.reads.asked else { return };
+
         let id = self.request_ids.next();
         asked.latest = id;
-        asked.again = again;
+        asked.again = self.now.plus(self.timing.heartbeat);
+
         self.send(leader, Body::ReadIndex { id });
     }
 
@@ -359,18 +415,27 @@ impl Raft {
         let Role::Follower(follower) = &mut self.role else {
             return;
         };
+
+        // Only the leader was asked.
         let leader = follower.leader;
-        let ours =
-            |asked: &mut Box<Asked>| leader == Some(from) && (asked.first..=asked.latest).contains(&id);
-        let Some(asked) = follower.reads.asked.take_if(ours) else {
+        if leader != Some(from) {
+            return;
+        }
+
+        // A reply to an earlier request may carry an index from before these reads arrived.
+        let is_answered = |asked: &mut Box<Asked>| (asked.first..=asked.latest).contains(&id);
+        let Some(asked) = follower.reads.asked.take_if(is_answered) else {
             return;
         };
+
         for token in asked.tokens.iter().copied() {
             match index {
                 Some(index) => self.applying.confirm(token, index, &mut self.outbox),
+                // The sender no longer leads.
                 None => self.outbox.resolve(Tokens::one(token), Outcome::Refused { leader }),
             }
         }
+
         self.forward_reads();
     }
 }
