@@ -46,7 +46,8 @@ impl Limits {
     /// Returns a command's size in the log. Rejects one that would not fit even into an empty queue, as the
     /// core would.
     pub(crate) fn size_of(&self, command: &Bytes) -> Result<usize, Refusal> {
-        let (size, bound) = (ENTRY_HEADER + command.len(), self.proposal_bytes);
+        let size = ENTRY_HEADER + command.len();
+        let bound = self.proposal_bytes;
         if size > bound {
             return Err(Refusal::TooBig { bytes: size as u64, bound: bound as u64 });
         }
@@ -109,8 +110,10 @@ impl Reachability {
     /// Combines this change with a later one.
     const fn then(self, later: Self) -> Self {
         match (self, later) {
+            // The driver must hear of both the lost connection and the suspicion, and `Ended` conveys both.
             (Self::Ended | Self::Silent, Self::Unreachable)
             | (Self::Unreachable | Self::Ended, Self::Silent) => Self::Ended,
+            // The driver must still hear that the connection was lost.
             (Self::Unreachable | Self::Ended | Self::Reconnected, Self::Reachable) => Self::Reconnected,
             _ => later,
         }
@@ -186,6 +189,7 @@ impl Inbox {
     /// Queues a command, unless a bound is reached or the node is stopping.
     pub(crate) fn propose(&self, command: Bytes, mut answer: Responder) -> Result<(), Refusal> {
         let mut state = self.open()?;
+
         let Limits { pending, proposal_bytes, .. } = self.limits;
         let size = self.limits.size_of(&command)?;
         if self.in_flight() >= pending {
@@ -199,9 +203,11 @@ impl Inbox {
                 "overloaded: bytes waiting to be proposed would exceed the limit of {proposal_bytes}"
             )));
         }
+
         state.work.proposal_bytes = bytes;
         answer.track(self.in_flight.clone());
         state.work.proposals.push(PendingProposal { command, answer });
+
         if !state.work.holds_proposals(state.hold) {
             wake(state);
         }
@@ -212,8 +218,12 @@ impl Inbox {
     pub(crate) fn read(&self, read: Box<dyn PendingRead>, consistency: Consistency) {
         let mut state = match self.open() {
             Ok(state) => state,
-            Err(refusal) => return read.refuse(refusal),
+            Err(refusal) => {
+                read.refuse(refusal);
+                return;
+            }
         };
+
         let work = &mut state.work;
         let queue = match consistency {
             Consistency::Linearizable => &mut work.reads,
@@ -222,7 +232,9 @@ impl Inbox {
             Consistency::Stale => &mut work.stale_reads,
         };
         queue.push(read);
-        if consistency != Consistency::Linearizable || !state.hold.reads {
+
+        let is_held = consistency == Consistency::Linearizable && state.hold.reads;
+        if !is_held {
             wake(state);
         }
     }
@@ -240,8 +252,11 @@ impl Inbox {
     /// concurrently.
     pub(crate) fn drop_cancelled_reads(&self) {
         let mut reads = mem::take(&mut self.lock().work.reads);
+
         // Drop outside the lock: a read may own the node's last handle, whose destructor takes it.
         reads.retain(|read| !read.is_closed());
+
+        // Reads that have arrived meanwhile stay behind the older ones.
         let mut state = self.lock();
         reads.append(&mut state.work.reads);
         state.work.reads = reads;
@@ -253,6 +268,7 @@ impl Inbox {
         if state.work.status_requests.len() >= self.limits.pending {
             return Err(Refusal::Overloaded("overloaded: too many pending status requests".into()));
         }
+
         state.work.status_requests.push(request);
         wake(state);
         Ok(())
@@ -264,6 +280,7 @@ impl Inbox {
         if state.work.admin_requests.len() >= self.limits.pending {
             return Err(Refusal::Overloaded("overloaded: too many pending admin requests".into()));
         }
+
         state.work.admin_requests.push(request);
         wake(state);
         Ok(())
@@ -275,6 +292,7 @@ impl Inbox {
         if state.work.snapshots.len() >= self.limits.pending {
             return Err(Refusal::Overloaded("overloaded: too many pending snapshot requests".into()));
         }
+
         state.work.snapshots.push(answer);
         wake(state);
         Ok(())
@@ -307,6 +325,7 @@ impl Inbox {
         }
     }
 
+    /// Queues a peer's report on how well it could lead. Drops it if too many are queued.
     pub(crate) fn report(&self, from: NodeId, report: Report) {
         let mut state = self.lock();
         if !state.finished && state.work.reports.len() < MAX_MESSAGES {
@@ -322,10 +341,12 @@ impl Inbox {
         let bytes = state.work.message_bytes.saturating_add(weight);
 
         // Votes, heartbeats and replies are small, and appends must not crowd them out. One append of any size fits.
-        let room = weight == 0 || state.work.message_bytes == 0 || bytes <= self.limits.message_bytes;
-        if state.finished || !room || state.work.messages.len() >= MAX_MESSAGES {
+        let bytes_fit = weight == 0 || state.work.message_bytes == 0 || bytes <= self.limits.message_bytes;
+        let has_room = bytes_fit && state.work.messages.len() < MAX_MESSAGES;
+        if state.finished || !has_room {
             return false;
         }
+
         state.work.message_bytes = bytes;
         state.work.messages.push((from, message));
         wake(state);
@@ -341,7 +362,7 @@ impl Inbox {
         }
     }
 
-    /// The state machine has applied everything up to `index`.
+    /// Records that the state machine has applied everything up to `index`.
     pub(crate) fn applied(&self, index: Index) {
         let mut state = self.lock();
         if !state.finished {
@@ -360,27 +381,25 @@ impl Inbox {
     /// Rejects new requests and asks the driver to stop. Rejections carry the first reason given.
     pub(crate) fn stop(&self, why: StopReason) {
         let mut state = self.lock();
-        if !state.finished {
-            state.closed.get_or_insert_with(|| Stopped { why: why.clone() });
-            // A failure overrides a pending shutdown and ends it at once.
-            let failure = |why: &StopReason| {
-                matches!(
-                    why,
-                    StopReason::Storage(_)
-                        | StopReason::Restore { .. }
-                        | StopReason::StateMachine { .. }
-                        | StopReason::Panicked { .. }
-                )
-            };
-            // Dropping the last handle does not cut a graceful shutdown short.
-            let stays = |before: &StopReason| {
-                failure(before) || *before == StopReason::Shutdown && why == StopReason::Dropped
-            };
-            if !state.work.stop.as_ref().is_some_and(stays) {
-                state.work.stop = Some(why);
-            }
-            wake(state);
+        if state.finished {
+            return;
         }
+
+        if state.closed.is_none() {
+            state.closed = Some(Stopped { why: why.clone() });
+        }
+
+        let keeps_queued_reason = match &state.work.stop {
+            None => false,
+            // Dropping the last handle does not cut a graceful shutdown short, but a failure ends it at once.
+            Some(StopReason::Shutdown) => why == StopReason::Dropped,
+            // The first failure is final.
+            Some(queued) => is_failure(queued),
+        };
+        if !keeps_queued_reason {
+            state.work.stop = Some(why);
+        }
+        wake(state);
     }
 
     /// Stops accepting anything, and rejects the requests that are still queued.
@@ -390,8 +409,9 @@ impl Inbox {
         state.closed = Some(stopped.clone());
         let work = mem::replace(&mut state.work, Work::new());
         drop(state);
-        for proposed in work.proposals {
-            proposed.answer.send(Err(Refusal::Stopped(stopped.clone())));
+
+        for proposal in work.proposals {
+            proposal.answer.send(Err(Refusal::Stopped(stopped.clone())));
         }
         let reads_at = work.reads_at.into_values().flatten();
         for read in work.reads.into_iter().chain(work.lease_reads).chain(reads_at).chain(work.stale_reads) {
@@ -424,13 +444,15 @@ impl Inbox {
     pub(crate) fn poll(&self, context: &Context<'_>, hold: Hold) -> Poll<()> {
         let mut state = self.lock();
         state.hold = hold;
-        if state.work.is_empty_but_for(hold) {
-            if !state.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
-                state.waker = Some(context.waker().clone());
-            }
-            return Poll::Pending;
+        if !state.work.is_empty_but_for(hold) {
+            return Poll::Ready(());
         }
-        Poll::Ready(())
+
+        let is_registered = state.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker()));
+        if !is_registered {
+            state.waker = Some(context.waker().clone());
+        }
+        Poll::Pending
     }
 
     /// Moves the queued work into `work`, which must be empty. Held requests stay, except on shutdown, when
@@ -440,6 +462,8 @@ impl Inbox {
         if state.work.stop == Some(StopReason::Shutdown) {
             state.hold = Hold::default();
         }
+
+        // Take everything, and then put back what is held.
         mem::swap(&mut state.work, work);
         if work.holds_proposals(state.hold) {
             mem::swap(&mut state.work.proposals, &mut work.proposals);
@@ -449,7 +473,10 @@ impl Inbox {
             mem::swap(&mut state.work.reads, &mut work.reads);
         }
         drop(state);
-        (work.proposal_bytes, work.message_bytes) = (0, 0);
+
+        // The next drain makes `work` the inbox's buffer again.
+        work.proposal_bytes = 0;
+        work.message_bytes = 0;
     }
 
     /// Counts the proposals and reads that a drain would return now.
@@ -466,6 +493,7 @@ impl Inbox {
         Arc::strong_count(&self.in_flight) - 1
     }
 
+    /// Locks the state for a new request, unless the node is stopping.
     fn open(&self) -> Result<MutexGuard<'_, State>, Refusal> {
         let state = self.lock();
         match &state.closed {
@@ -519,13 +547,22 @@ impl Work {
         hold.proposals.holds(self.proposals.len(), self.proposal_bytes)
     }
 
+    fn has_proposals_to_drain(&self, hold: Hold) -> bool {
+        !self.proposals.is_empty() && !self.holds_proposals(hold)
+    }
+
+    /// Considers linearizable reads only, since no others are held.
+    fn has_reads_to_drain(&self, hold: Hold) -> bool {
+        !hold.reads && !self.reads.is_empty()
+    }
+
     fn changes_nothing_but_for(&self, hold: Hold) -> bool {
         self.inputs.is_empty()
             && self.applied.is_none()
             && !self.cleanup_requested
             && self.messages.is_empty()
-            && (self.proposals.is_empty() || self.holds_proposals(hold))
-            && (hold.reads || self.reads.is_empty())
+            && !self.has_proposals_to_drain(hold)
+            && !self.has_reads_to_drain(hold)
             && self.lease_reads.is_empty()
             && self.reads_at.is_empty()
             && self.stale_reads.is_empty()
@@ -548,7 +585,17 @@ fn wake(mut state: MutexGuard<'_, State>) {
     }
 }
 
-/// Returns 0 for a message without entries. Only their number limits those.
+const fn is_failure(why: &StopReason) -> bool {
+    matches!(
+        why,
+        StopReason::Storage(_)
+            | StopReason::Restore { .. }
+            | StopReason::StateMachine { .. }
+            | StopReason::Panicked { .. }
+    )
+}
+
+/// Returns the bytes charged for a queued message. One without entries is free: only [`MAX_MESSAGES`] limits those.
 fn weight(message: &Message) -> usize {
     let Body::Append { entries, .. } = &message.body else { return 0 };
     match entries.iter().map(Run::bytes).sum() {

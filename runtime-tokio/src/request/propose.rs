@@ -34,6 +34,9 @@ use crate::{
     },
 };
 
+/// The fewest bytes that a waiting command is charged. A small command costs more in overhead than in payload.
+const MIN_COMMAND_WEIGHT: usize = 512;
+
 /// Whether to repeat an attempt that had no effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retry {
@@ -43,8 +46,9 @@ pub(crate) enum Retry {
 
 /// Where a proposal for the local core comes from.
 pub(super) enum Origin {
+    /// A caller on this node has proposed it.
     Caller(Arrival),
-    /// It was forwarded, perhaps with its sender and its ticket.
+    /// A peer has forwarded it. Holds the sender and the ticket, if the request has a ticket.
     Peer(Option<Box<(NodeId, Ticket)>>),
 }
 
@@ -54,6 +58,7 @@ impl Shared {
         let begun = Instant::now();
         let request = Request::propose(self.id(), self.group, command.len());
         let result = self.route(&request, command, retry).instrument(request.span.clone()).await;
+
         match &result {
             Ok(_) => {
                 self.meter.replied(begun.elapsed());
@@ -68,6 +73,7 @@ impl Shared {
         result
     }
 
+    /// Proposes at the presumed leader, and tries again for as long as each attempt certainly had no effect.
     async fn route(
         &self,
         request: &Request,
@@ -76,23 +82,28 @@ impl Shared {
     ) -> Result<AnyReply, ProposeError> {
         // A command that can never fit is rejected here, whichever node leads.
         self.inbox.limits().size_of(command).map_err(|refusal| self.propose_error(refusal))?;
+
         let leader = self.leadership.get().leader;
         let admitted = self.admission.admit(leader).map_err(|waited| {
             count(&self.counters.overloaded, 1);
             let what = format!("overloaded: the oldest proposal has been waiting for {waited:?}");
             ProposeError::Overloaded { what }
         })?;
+
         let mut attempts = Attempts::new(self.request_timeout);
         let mut hint = None;
         let mut permit = None;
         loop {
             let leader = hint.take().or_else(|| self.leadership.get().leader);
             let remote = leader.filter(|leader| *leader != self.id());
+
             // The inbox bounds local proposals. The permit bounds those that are forwarded or wait for a
             // leader.
-            if (remote.is_some() || leader.is_none()) && permit.is_none() {
+            let needs_permit = remote.is_some() || leader.is_none();
+            if needs_permit && permit.is_none() {
                 permit = Some(self.reserve(command.len())?);
             }
+
             let result = match remote {
                 Some(leader) => {
                     match self.forward(request, leader, command, retry, attempts.deadline).await {
@@ -100,9 +111,10 @@ impl Shared {
                             return (self.decode_reply)(reply).map_err(|why| ProposeError::Reply { why });
                         }
                         Ok(Forwarded::Applied(index, reply)) => Ok((index, reply)),
-                        Err(refusal) => Err(refusal),
+                        Err(failed) => Err(failed),
                     }
                 }
+                // This node is the presumed leader, or knows of none.
                 None => {
                     match self.propose_locally(request, command.clone(), Origin::Caller(admitted.arrival)) {
                         Ok(outcome) => {
@@ -112,14 +124,16 @@ impl Shared {
                     }
                 }
             };
-            let last = match result {
+
+            // Only a failure that rules out that the command is applied leads to another attempt.
+            let last_failure = match result {
                 Ok((index, reply)) => {
                     self.acknowledged.record_local(index);
                     return Ok(reply);
                 }
-                Err(Failed::Refused(Refusal::NotLeader(other))) => {
+                Err(Failed::Refused(Refusal::NotLeader(suggested))) => {
                     let asked = remote.unwrap_or(self.id());
-                    hint = other.filter(|other| *other != asked);
+                    hint = suggested.filter(|suggested| *suggested != asked);
                     format!("node {asked} is not the leader")
                 }
                 // The target is not the leader yet, so it is no useful hint.
@@ -129,25 +143,28 @@ impl Shared {
                 Err(Failed::NotDelivered(why)) => why,
                 Err(Failed::Refused(refusal)) => return Err(self.propose_error(refusal)),
             };
+
             if retry == Retry::Never {
-                return Err(ProposeError::NoLeader { waited: Duration::ZERO, last });
+                return Err(ProposeError::NoLeader { waited: Duration::ZERO, last: last_failure });
             }
-            if !attempts.backoff(hint.is_some(), &self.leader_changed).await {
-                return Err(ProposeError::NoLeader { waited: self.request_timeout, last });
+            let has_time = attempts.backoff(hint.is_some(), &self.leader_changed).await;
+            if !has_time {
+                return Err(ProposeError::NoLeader { waited: self.request_timeout, last: last_failure });
             }
         }
     }
 
     /// Reserves memory for a command that may have to wait for another node.
     fn reserve(&self, bytes: usize) -> Result<Permit, ProposeError> {
-        // A small command costs more in overhead than in payload.
-        let weight = bytes.max(512);
-        let bound = self.inbox.limits().proposal_bytes.max(512);
-        Permit::take(&self.forwarding, weight, bound).ok_or_else(|| {
+        let weight = bytes.max(MIN_COMMAND_WEIGHT);
+        let bound = self.inbox.limits().proposal_bytes.max(MIN_COMMAND_WEIGHT);
+
+        let Some(permit) = Permit::take(&self.forwarding, weight, bound) else {
             count(&self.counters.overloaded, 1);
             let what = format!("overloaded: bytes waiting for the leader would exceed the limit of {bound}");
-            ProposeError::Overloaded { what }
-        })
+            return Err(ProposeError::Overloaded { what });
+        };
+        Ok(permit)
     }
 
     /// Proposes to the local core. This is not part of [`Shared::until_answered`], to keep that future small.
@@ -163,6 +180,7 @@ impl Shared {
             Origin::Caller(arrival) => answer.arrival = Some(arrival),
             Origin::Peer(ticket) => answer.ticket = ticket,
         }
+
         let command = match self.stamp.get() {
             Some(stamp) => stamp(command),
             None => command,
@@ -171,6 +189,7 @@ impl Shared {
         Ok(outcome)
     }
 
+    /// Waits for the outcome of a local proposal. Without an answer by `deadline`, the outcome is unknown.
     pub(super) async fn until_answered(
         &self,
         outcome: oneshot::Receiver<ProposalOutcome>,
@@ -206,21 +225,28 @@ impl Shared {
                 }
             }
 
-            let is_resent = retry == Retry::Never && self.callers_resend.load(Relaxed);
+            // A caller that can repeat the command need not wait for a leader that was replaced (decision 55).
+            let caller_resends = retry == Retry::Never && self.callers_resend.load(Relaxed);
             tokio::select! {
                 biased;
                 reply = self.forward_in_newest_format(request, leader, command, deadline) => reply.map(Forwarded::Reply),
-                () = self.until_replaced(term), if is_resent => {
+                () = self.until_replaced(term), if caller_resends => {
                     Err(Refusal::Unknown(format!("node {leader} was replaced before it responded")).into())
                 }
             }
         })
     }
 
-    /// Returns the tickets, if the leader of `term` takes one with `command`.
+    /// Returns this node's tickets, if `command` can be sent to the leader of `term` with one.
     fn tickets_for(&self, term: Term, command: &Bytes) -> Option<&Tickets> {
-        let tickets =
-            self.tickets.get().filter(|_| self.acknowledged.reply_format(term) == ReplyFormat::Indexed)?;
+        let tickets = self.tickets.get()?;
+
+        // Releases up to 0.1.2 know neither indexed replies nor tickets.
+        let is_older_release = self.acknowledged.reply_format(term) != ReplyFormat::Indexed;
+        if is_older_release {
+            return None;
+        }
+
         let fits = self.inbox.limits().fits(command.len() + tickets.overhead());
         fits.then_some(tickets)
     }
@@ -240,6 +266,7 @@ impl Shared {
         let sending = async {
             let send =
                 || self.exchange(request, leader, Some(ticket), &command, ReplyFormat::Indexed, deadline);
+
             let why = match send().await {
                 Err(Failed::Refused(Refusal::Unknown(why))) => why,
                 result => return result,
@@ -248,9 +275,9 @@ impl Shared {
             // The first copy may still be appended, so no later refusal is final.
             let mut attempts = Attempts::until(deadline);
             while attempts.backoff(false, &self.leader_changed).await {
-                if self.leadership.get().term == ticket.term
-                    && let Ok(reply) = send().await
-                {
+                // A leader appends a ticket only in the term that it names.
+                let is_same_term = self.leadership.get().term == ticket.term;
+                if is_same_term && let Ok(reply) = send().await {
                     return Ok(reply);
                 }
             }
@@ -270,7 +297,10 @@ impl Shared {
         tokio::select! {
             biased;
             reply = sending => self.record_index(leader, reply?).map(Forwarded::Reply),
-            outcome = own_log => Ok(outcome.map(|(index, reply)| Forwarded::Applied(index, reply))?),
+            outcome = own_log => {
+                let (index, reply) = outcome?;
+                Ok(Forwarded::Applied(index, reply))
+            }
         }
     }
 
@@ -284,15 +314,17 @@ impl Shared {
     /// Completes once this node knows the leader of a term after `term`.
     async fn until_replaced(&self, term: Term) {
         loop {
+            // Created before the check, so that no wakeup is missed.
             let changed = self.leader_changed.notified();
-            let now = self.leadership.get();
-            if now.term > term && now.leader.is_some() {
+            let current = self.leadership.get();
+            if current.term > term && current.leader.is_some() {
                 return;
             }
             changed.await;
         }
     }
 
+    /// Forwards without a ticket. Asks for the entry's index, unless the leader refuses that (decision 47).
     async fn forward_in_newest_format(
         &self,
         request: &Request,
@@ -314,7 +346,8 @@ impl Shared {
         Box::pin(self.forward_to_older_release(request, leader, command, deadline)).await
     }
 
-    /// Without an index, readers cannot know what to wait for. So the proposer waits until this node has caught up.
+    /// Forwards to a leader that reports no index. Local readers then cannot know what to wait for, so the proposer
+    /// waits until this node has caught up.
     async fn forward_to_older_release(
         &self,
         request: &Request,
@@ -349,14 +382,18 @@ impl Shared {
         let Some(transport) = &self.host.transport else {
             return Err(Failed::NotDelivered(format!("no transport to reach node {leader}")));
         };
+
         let (span, trace) = request.forward(leader);
         let request = forward::encode_request(ticket, command, trace, format);
-        let (bytes, bound) = (request.len(), transport.longest_request());
+        let bytes = request.len();
+        let bound = transport.longest_request();
         if bytes > bound {
             return Err(Refusal::TooBig { bytes: bytes as u64, bound: bound as u64 }.into());
         }
+
         count(&self.counters.forwarded, 1);
         self.meter.forwarded();
+
         let sent = Instant::now();
         let answer = transport.forward(self.group, leader, request).instrument(span);
         let answer = match timeout_at(deadline, answer).await {
@@ -370,6 +407,7 @@ impl Shared {
             Ok(Err(error @ ForwardError::Busy { .. })) => {
                 return Err(Refusal::Overloaded(format!("overloaded: {error}")).into());
             }
+            // The leader may have appended the command, so a plain retry could apply it twice.
             Ok(Err(error @ ForwardError::Unknown { .. })) => {
                 return Err(Refusal::Unknown(error.to_string()).into());
             }
@@ -378,6 +416,7 @@ impl Shared {
                 return Err(Refusal::Unknown(why).into());
             }
         };
+
         match forward::decode_answer(answer) {
             Ok(Ok(reply)) => {
                 self.host.scheduler.pacer.observe(sent.elapsed());
@@ -388,6 +427,7 @@ impl Shared {
         }
     }
 
+    /// Logs a response that cannot be decoded. It leaves the outcome unknown.
     fn unreadable(&self, leader: NodeId, error: &DecodeError) -> Refusal {
         warn!(node = %self.id(), group = %self.group, %leader, %error, "unreadable response to a forwarded proposal");
         Refusal::Unknown(format!("the response from node {leader} can't be read: {error}"))

@@ -37,12 +37,16 @@ impl Shared {
         R: Send + 'static,
     {
         let is_stale = consistency == Consistency::Stale;
-        let consistency = floor.map_or(consistency, |floor| with_floor(consistency, floor));
+        let consistency = match floor {
+            Some(floor) => with_floor(consistency, floor),
+            None => consistency,
+        };
 
         let mut attempts = Attempts::new(self.request_timeout);
         let begun = Instant::now();
         let no_leader =
             |last: &str| ReadError::NoLeader { waited: self.request_timeout, last: last.to_owned() };
+
         loop {
             let bound = self.inbox.limits().pending;
             let Some(permit) = Permit::take(&self.reads, 1, bound) else {
@@ -50,24 +54,28 @@ impl Shared {
                 let what = format!("overloaded: pending reads would exceed the limit of {bound}");
                 return Err(ReadError::Overloaded { what });
             };
+
+            let may_wait_for_index = consistency != Consistency::Stale;
             // Declared before the channel, so that it is dropped after it: the driver must find the channel
             // closed when it hears of the cancellation.
-            let mut cancel = CancelOnDrop((consistency != Consistency::Stale).then_some(&self.inbox));
+            let mut cancel = CancelOnDrop(may_wait_for_index.then_some(&self.inbox));
             let (answer, outcome) = oneshot::channel();
-            self.inbox
-                .read(Box::new(ClosureRead { read, answer, permit: Some(permit), inline }), consistency);
+            let pending = Box::new(ClosureRead { read, answer, permit: Some(permit), inline });
+            self.inbox.read(pending, consistency);
+
             let outcome = timeout_at(attempts.deadline, outcome).await;
             if outcome.is_ok() {
-                cancel.0 = None;
+                cancel.disarm();
             }
+
             let refusal = match outcome {
                 Ok(Ok(ReadOutcome::Done(result))) => {
                     self.meter.read_completed(begun.elapsed());
                     return Ok(result);
                 }
                 Ok(Ok(ReadOutcome::Panicked(message))) => return Err(ReadError::Panicked { message }),
-                Ok(Ok(ReadOutcome::Refused(unread, refusal))) => {
-                    read = unread;
+                Ok(Ok(ReadOutcome::Refused(returned, refusal))) => {
+                    read = returned;
                     refusal
                 }
                 Ok(Err(_dropped)) => return Err(ReadError::Stopped(self.why())),
@@ -76,6 +84,7 @@ impl Shared {
                 }
                 Err(_elapsed) => return Err(no_leader("no quorum, or the state machine is lagging")),
             };
+
             match refusal {
                 // A read has no effects, so it is always safe to retry.
                 Refusal::NotLeader(_) | Refusal::Transferring(_) | Refusal::Unknown(_) => {}
@@ -87,7 +96,9 @@ impl Shared {
                 Refusal::TooBig { .. } => return Err(ReadError::Refused { why: "too big".into() }),
                 Refusal::Other(why) => return Err(ReadError::Refused { why }),
             }
-            if !attempts.backoff(false, &self.leader_changed).await {
+
+            let has_time = attempts.backoff(false, &self.leader_changed).await;
+            if !has_time {
                 return Err(no_leader("no leader is known"));
             }
         }
@@ -107,7 +118,11 @@ impl Shared {
             let result = self.read(position, Consistency::Linearizable, None, true).await;
 
             let is_overloaded = matches!(result, Err(ReadError::Overloaded { .. }));
-            if !is_overloaded || !attempts.backoff(false, &self.leader_changed).await {
+            if !is_overloaded {
+                return result;
+            }
+            let has_time = attempts.backoff(false, &self.leader_changed).await;
+            if !has_time {
                 return result;
             }
         }
@@ -121,8 +136,9 @@ impl Shared {
         R: Send + 'static,
     {
         let (answer, outcome) = oneshot::channel();
-        self.inbox
-            .read(Box::new(ClosureRead { read, answer, permit: None, inline: false }), Consistency::Stale);
+        let pending = Box::new(ClosureRead { read, answer, permit: None, inline: false });
+        self.inbox.read(pending, Consistency::Stale);
+
         let waited = self.request_timeout.saturating_mul(factor);
         match time::timeout(waited, outcome).await {
             Ok(Ok(ReadOutcome::Done(result))) => Ok(result),
@@ -145,6 +161,12 @@ fn with_floor(consistency: Consistency, floor: Index) -> Consistency {
 /// Tells the driver when a caller abandons a read, because the index that the read waits for may never
 /// arrive.
 struct CancelOnDrop<'a>(Option<&'a Inbox>);
+
+impl CancelOnDrop<'_> {
+    const fn disarm(&mut self) {
+        self.0 = None;
+    }
+}
 
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
