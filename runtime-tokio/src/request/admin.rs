@@ -21,6 +21,7 @@ impl Shared {
         result
     }
 
+    /// Submits `op`, and submits it again while the leader is too new to change the membership.
     async fn admin_attempts(&self, op: AdminOp) -> AdminResult {
         let mut attempts = Attempts::new(self.request_timeout);
         loop {
@@ -31,20 +32,24 @@ impl Shared {
                 Refusal::Overloaded(what) => ControlError::Overloaded { what },
                 refusal => ControlError::Refused { why: format!("{refusal:?}") },
             })?;
+
             let unknown = |why| Err(ControlError::Unknown { why });
             let result = match timeout_at(attempts.deadline, outcome).await {
                 Ok(Ok(result)) => result,
                 Ok(Err(_dropped)) => return unknown(self.why().to_string()),
                 Err(_elapsed) => {
-                    return unknown(format!(
-                        "the request did not complete within {:?}",
-                        self.request_timeout
-                    ));
+                    let why = format!("the request did not complete within {:?}", self.request_timeout);
+                    return unknown(why);
                 }
             };
+
             // A new leader must commit an entry before it accepts a change, which takes one round trip.
-            let early = matches!(result, Err(ControlError::Membership(ChangeError::Early { .. })));
-            if !early || !attempts.backoff(false, &self.leader_changed).await {
+            let is_early = matches!(result, Err(ControlError::Membership(ChangeError::Early { .. })));
+            if !is_early {
+                return result;
+            }
+            let has_time = attempts.backoff(false, &self.leader_changed).await;
+            if !has_time {
                 return result;
             }
         }

@@ -40,8 +40,9 @@ struct State {
     count: u64,
     /// The newest proposal that this node has answered.
     answered: Option<Arrival>,
-    /// The leader, and since when it is known. Time spent waiting for a leader does not indicate overload.
-    leader: (Option<NodeId>, Instant),
+    leader: Option<NodeId>,
+    /// When `leader` last changed. Time spent waiting for a leader does not indicate overload.
+    leader_since: Instant,
 }
 
 /// Keeps a proposal in the pending set until dropped.
@@ -52,8 +53,13 @@ pub(crate) struct Admitted {
 
 impl Admission {
     pub(crate) fn new(timeout: Duration) -> Arc<Self> {
-        let leader = (None, Instant::now());
-        let state = State { waiting: BTreeSet::new(), count: 0, answered: None, leader };
+        let state = State {
+            waiting: BTreeSet::new(),
+            count: 0,
+            answered: None,
+            leader: None,
+            leader_since: Instant::now(),
+        };
         Arc::new(Self { timeout, state: Mutex::new(state) })
     }
 
@@ -64,15 +70,16 @@ impl Admission {
 
     fn admit_at(self: &Arc<Self>, now: Instant, leader: Option<NodeId>) -> Result<Admitted, Duration> {
         let mut state = self.state();
-        if state.leader.0 != leader {
-            state.leader = (leader, now);
+        if state.leader != leader {
+            state.leader = leader;
+            state.leader_since = now;
         }
-        if leader.is_some()
-            && state.waiting.len() >= MIN_WAITING
-            && let Some(waited) = state.excessive_wait(now, self.timeout)
-        {
+
+        let may_be_overloaded = leader.is_some() && state.waiting.len() >= MIN_WAITING;
+        if may_be_overloaded && let Some(waited) = state.excessive_wait(now, self.timeout) {
             return Err(waited);
         }
+
         state.count += 1;
         let arrival = (now, state.count);
         state.waiting.insert(arrival);
@@ -93,17 +100,23 @@ impl Admission {
 impl State {
     /// Returns how long the oldest proposals have waited, skipping a few, if that is too long.
     fn excessive_wait(&self, now: Instant, timeout: Duration) -> Option<Duration> {
+        // Ignore proposals that have timed out or were answered: their callers may only be idle.
         let earliest = (now.checked_sub(timeout).unwrap_or(now), 0);
         let after = self.answered.map_or(earliest, |answered| answered.max(earliest));
         let mut waiting = self.waiting.range((Bound::Excluded(after), Bound::Unbounded));
-        let mut next = |skip| {
-            let (arrival, _) = waiting.nth(skip)?;
-            let waited = now.saturating_duration_since((*arrival).max(self.leader.1));
+
+        let wait_if_excessive = |&(arrived_at, _): &Arrival| {
+            let waited = now.saturating_duration_since(arrived_at.max(self.leader_since));
             (waited > timeout / 4).then_some(waited)
         };
+
         // Fast path: usually even the oldest proposal is recent.
-        next(0)?;
-        next(MIN_WAITING / 2)
+        let oldest = waiting.next()?;
+        wait_if_excessive(oldest)?;
+
+        // Answers to forwarded proposals are not recorded, so the oldest few may have idle callers too.
+        let later = waiting.nth(MIN_WAITING / 2)?;
+        wait_if_excessive(later)
     }
 }
 

@@ -32,27 +32,39 @@ impl Shared {
         if let Some(stored) = self.open_newest_snapshot(least).await? {
             return Ok(stored);
         }
+
         self.snapshot().await.map_err(|error| error.to_string())?;
         let stored = self.open_newest_snapshot(least).await?;
         stored.ok_or_else(|| format!("this node has no usable snapshot at or after index {least}"))
     }
 
+    /// Opens the newest stored snapshot, if it is at or after `least` and the guard lets it leave the node.
     async fn open_newest_snapshot(self: &Arc<Self>, least: Index) -> Result<Option<BackupState>, String> {
         let store = self.monitored(self.host.queues().ok_or("the node has stopped")?.snapshots);
         let group = self.group;
+
         let opened = blocking(&self.host.runner, move || {
             let newest =
                 store.list(group)?.into_iter().map(|info| info.snapshot.last).max_by_key(|id| id.index);
-            newest.filter(|id| id.index >= least).map_or(Ok(None), |id| store.open(group, id))
+            match newest {
+                Some(id) if id.index >= least => store.open(group, id),
+                _ => Ok(None),
+            }
         });
         let Some(reader) = opened.await.map_err(|error| error.to_string())? else { return Ok(None) };
 
         let snapshot = reader.info().snapshot.clone();
         let is_trusted = self.guard.get().is_none_or(|guard| guard.may_send(snapshot.last.index));
-        Ok(is_trusted.then(|| (snapshot, Box::new(StoredState(Mutex::new(reader))) as Box<dyn Frozen>)))
+        if !is_trusted {
+            return Ok(None);
+        }
+
+        let state = StoredState(Mutex::new(reader));
+        Ok(Some((snapshot, Box::new(state))))
     }
 }
 
+/// Presents a stored snapshot as a frozen state.
 struct StoredState(Mutex<Box<dyn AnyReader>>);
 
 impl Frozen for StoredState {
@@ -61,10 +73,13 @@ impl Frozen for StoredState {
         let mut chunk = vec![0; CHUNK_BYTES];
         let mut offset = 0;
 
-        while let read @ 1.. = reader.read_at(offset, &mut chunk)? {
-            out.put(&chunk[..read])?;
-            offset += read as u64;
+        loop {
+            let length = reader.read_at(offset, &mut chunk)?;
+            if length == 0 {
+                return Ok(());
+            }
+            out.put(&chunk[..length])?;
+            offset += length as u64;
         }
-        Ok(())
     }
 }

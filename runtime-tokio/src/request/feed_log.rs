@@ -25,7 +25,8 @@ impl NodeLog {
     /// Loads the first entries of `range`. Returns `None` if they are compacted, or the node has stopped.
     pub(crate) async fn entries(&self, range: RangeInclusive<Index>, max_bytes: usize) -> Option<Few<Run>> {
         let load = Load { id: LoadId::default(), first: *range.start(), last: *range.end(), max_bytes };
-        match self.submit(load).ok()?.await.ok()? {
+        let answered = self.submit(load).ok()?;
+        match answered.await.ok()? {
             Loaded::Entries(entries) => Some(entries),
             Loaded::Compacted => None,
         }
@@ -35,6 +36,7 @@ impl NodeLog {
     fn submit(&self, load: Load) -> Result<oneshot::Receiver<Loaded>, Stopped> {
         let node = self.0.upgrade().ok_or(GONE)?;
         let queues = node.host.queues().ok_or_else(|| node.why())?;
+
         let (answer, answered) = oneshot::channel();
         let request =
             LoadRequest { group: node.group, load, handle: node.clone(), requester: Requester::Feed(answer) };
@@ -48,6 +50,7 @@ impl LoadLog for NodeLog {
         // Only the core needs a load id. Here the channel identifies the request.
         let submitted = self.submit(Load { id: LoadId::default(), first, last, max_bytes });
         let node = self.0.clone();
+
         Box::pin(async move {
             let loaded = submitted?.await;
             let node = node.upgrade().ok_or(GONE)?;
@@ -57,16 +60,19 @@ impl LoadLog for NodeLog {
                     // Read the base after the load, so that it covers everything that was compacted.
                     let status = node.driver_status().await?.raft;
                     let base = status.base.index;
+
                     // A subscriber reacts to a gap by reading the state. A snapshot replaces the log before
                     // it is restored, so wait for the state machine.
-                    let (mut progress, mut stopped) = (node.progress.subscribe(), node.stopped.subscribe());
+                    let mut progress = node.progress.subscribe();
+                    let mut stopped = node.stopped.subscribe();
                     drop(node);
-                    let applied = tokio::select! {
+
+                    let is_applied = tokio::select! {
                         biased;
                         applied = progress.wait_for(|progress| progress.applied >= base) => applied.is_ok(),
                         _ = stopped.wait_for(Option::is_some) => false,
                     };
-                    if !applied {
+                    if !is_applied {
                         return Err(stopped.borrow().clone().unwrap_or(GONE));
                     }
                     Ok(FromLog::Compacted { base, snapshot: status.snapshot })

@@ -14,11 +14,11 @@ use crate::{
     snapshot::{self, AnyReader, ServeContext},
     telemetry::{
         metrics::{GroupSample, QueueSample},
-        trace::Request,
+        trace::{Request, TraceContext},
     },
     transport::{
         BoxFuture, BoxStream, ForwardError,
-        forward::{self, Kind},
+        forward::{self, DecodeError, Kind, ReplyFormat, Ticket},
     },
     types::{
         error::{Refusal, StopReason},
@@ -33,10 +33,12 @@ impl GroupHandle for Shared {
             // snapshot's stream.
             count(&self.counters.messages_refused, 1);
             self.meter.message_refused();
-            let (node, group) = (self.id(), self.group);
-            return warn!(%node, %group, %from, "a snapshot message arrived outside a snapshot transfer");
+            warn!(node = %self.id(), group = %self.group, %from, "a snapshot message arrived outside a snapshot transfer");
+            return;
         }
-        if !self.inbox.receive(from, message) {
+
+        let is_queued = self.inbox.receive(from, message);
+        if !is_queued {
             self.message_dropped();
         }
     }
@@ -60,50 +62,55 @@ impl GroupHandle for Shared {
     fn forwarded(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
         Box::pin(async move {
             if Report::is_report(&request) {
-                // A node with comparison disabled accepts and ignores reports.
-                return Ok(self
-                    .detector
-                    .get()
-                    .map_or_else(accepted, |detector| detector.take(from, &request)));
+                let response = match self.detector.get() {
+                    Some(detector) => detector.take(from, &request),
+                    // A node with comparison disabled accepts and ignores reports.
+                    None => accepted(),
+                };
+                return Ok(response);
             }
+
             if let Some(report) = request.strip_prefix(&Kind::Fitness.head()).and_then(Fitness::from_bytes) {
                 self.inbox.report(from, report);
                 return Ok(Bytes::new());
             }
 
-            let mut request = request;
-            let decoded = forward::take_ticket(&mut request)
-                .and_then(|ticket| Ok((ticket, forward::decode_request(request)?)));
-            let refusal = match decoded {
-                Ok((ticket, (command, trace, format))) => {
-                    // A proposal is never forwarded twice. The sender gets a leader hint and retries there.
-                    let deadline = Instant::now() + self.request_timeout;
-                    let request = Request::serve(self.id(), self.group, from, command.len(), trace);
-                    let span = request.span.clone();
-                    let origin = Origin::Peer(ticket.map(|ticket| Box::new((from, ticket))));
-                    let answer = async {
-                        self.until_answered(self.propose_locally(&request, command, origin)?, deadline).await
-                    };
-                    match answer.instrument(span).await {
-                        Ok((index, reply)) => {
-                            return Ok(forward::encode_applied(index, &Bytes::from(reply), format));
-                        }
-                        Err(refusal) => refusal,
-                    }
-                }
+            // Every other request is a proposal.
+            let ForwardedProposal { ticket, command, trace, format } = match ForwardedProposal::decode(
+                request,
+            ) {
+                Ok(proposal) => proposal,
                 Err(error) => {
                     warn!(node = %self.id(), group = %self.group, %from, %error, "forwarded request refused");
-                    Refusal::Other(format!("node {} can't read the request: {error}", self.id()))
+                    let refusal =
+                        Refusal::Other(format!("node {} can't read the request: {error}", self.id()));
+                    return Ok(forward::encode_answer(Err(refusal)));
                 }
             };
-            Ok(forward::encode_answer(Err(refusal)))
+
+            let deadline = Instant::now() + self.request_timeout;
+            let request = Request::serve(self.id(), self.group, from, command.len(), trace);
+            let span = request.span.clone();
+            let origin = Origin::Peer(ticket.map(|ticket| Box::new((from, ticket))));
+
+            // A proposal is never forwarded twice. The sender gets a leader hint and retries there.
+            let answer = async {
+                let outcome = self.propose_locally(&request, command, origin)?;
+                self.until_answered(outcome, deadline).await
+            };
+            match answer.instrument(span).await {
+                Ok((index, reply)) => Ok(forward::encode_applied(index, &Bytes::from(reply), format)),
+                Err(refusal) => Ok(forward::encode_answer(Err(refusal))),
+            }
         })
     }
 
     fn opened(self: Arc<Self>, from: NodeId, stream: BoxStream) {
-        let (Some(queues), Some(connector)) = (self.host.queues(), self.connector()) else {
-            return debug!(node = %self.id(), group = %self.group, %from, "stream dropped: the host is closed");
+        let Some((queues, connector)) = self.host.queues().zip(self.connector()) else {
+            debug!(node = %self.id(), group = %self.group, %from, "stream dropped: the host is closed");
+            return;
         };
+
         let context = ServeContext {
             scheduler: self.host.scheduler.clone(),
             meter: self.meter.clone(),
@@ -113,6 +120,7 @@ impl GroupHandle for Shared {
             recipient: self.clone(),
             connector,
         };
+
         let node = self.clone();
         drop(self.host.runtime.spawn(async move {
             tokio::select! {
@@ -153,6 +161,7 @@ impl GroupHandle for Shared {
             // Skip this sample if the group is stopping or overloaded.
             self.inbox.request_status(request).ok()?;
             let status = answer.await.ok()?;
+
             let depth = self.inbox.depth();
             let queues = QueueSample {
                 proposals: depth.proposals as u64,
@@ -164,5 +173,21 @@ impl GroupHandle for Shared {
             };
             Some(GroupSample::new(&status.raft, queues))
         })
+    }
+}
+
+/// A proposal that a peer has forwarded to this node.
+struct ForwardedProposal {
+    ticket: Option<Ticket>,
+    command: Bytes,
+    trace: Option<TraceContext>,
+    format: ReplyFormat,
+}
+
+impl ForwardedProposal {
+    fn decode(mut request: Bytes) -> Result<Self, DecodeError> {
+        let ticket = forward::take_ticket(&mut request)?;
+        let (command, trace, format) = forward::decode_request(request)?;
+        Ok(Self { ticket, command, trace, format })
     }
 }

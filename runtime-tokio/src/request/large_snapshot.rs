@@ -44,18 +44,22 @@ impl LargeSnapshot {
             sleep(self.guard.time_until_turn(self.turn)).await;
         }
 
-        // It may have been elected meanwhile.
+        // Check again, because a follower may have been elected while it waited.
         if !shared.leads() {
             return None;
         }
 
         // The log grows until this ends, so the time is limited even if a transfer is in progress.
         let followers = u32::try_from(self.voters.saturating_sub(1)).unwrap_or(u32::MAX);
-        let patience = self.turn.saturating_mul(followers.saturating_add(EXTRA_TURNS));
-        timeout(patience, self.fetch(shared)).await.unwrap_or_else(|_elapsed| {
-            info!(node = %shared.id(), group = %shared.group, "no follower has sent a snapshot within {patience:?}");
-            None
-        })
+        let time_limit = self.turn.saturating_mul(followers.saturating_add(EXTRA_TURNS));
+
+        match timeout(time_limit, self.fetch(shared)).await {
+            Ok(fetched) => fetched,
+            Err(_elapsed) => {
+                info!(node = %shared.id(), group = %shared.group, "no follower has sent a snapshot within {time_limit:?}");
+                None
+            }
+        }
     }
 
     /// Asks the followers until one has sent a snapshot, or none is left to ask.
@@ -97,7 +101,7 @@ impl LargeSnapshot {
         let applied = progress.wait_for(|progress| progress.applied >= last.index).await.map(drop);
         applied.map_err(|_stopped| "the node has stopped")?;
 
-        // The log is about to be removed, so the peer's word is not enough.
+        // The log is about to be removed, so check that the local store has published the snapshot.
         shared
             .stored_snapshot(last.index)
             .await

@@ -65,7 +65,8 @@ impl Responder {
     /// Sends the outcome, if the caller is still waiting.
     pub(crate) fn send(self, outcome: ProposalOutcome) {
         // Close the span and free the slot before the caller can see the outcome.
-        drop((self.stages, self.in_flight));
+        drop(self.stages);
+        drop(self.in_flight);
         let _gone = self.sender.send(outcome);
     }
 }
@@ -110,14 +111,16 @@ where
         if answer.is_closed() {
             return;
         }
+
         // A read has only a shared reference, so a panic cannot corrupt the state.
-        let read = match catch_unwind(AssertUnwindSafe(|| read(machine, at))) {
+        let outcome = match catch_unwind(AssertUnwindSafe(|| read(machine, at))) {
             Ok(result) => ReadOutcome::Done(result),
             Err(panic) => ReadOutcome::Panicked(panic_message(&*panic)),
         };
+
         // Release first, so that the caller finds room for its next read.
         drop(permit);
-        let _gone = answer.send(read);
+        let _gone = answer.send(outcome);
     }
 
     fn refuse(self: Box<Self>, refusal: Refusal) {

@@ -14,9 +14,13 @@ pub(crate) struct Permit {
 impl Permit {
     /// Takes `weight` unless the total would exceed `bound`.
     pub(crate) fn take(waiting: &Arc<AtomicUsize>, weight: usize, bound: usize) -> Option<Self> {
-        // Add before checking, so that two threads cannot both take the last share.
+        // Add before checking, so that two threads cannot both take the last share. If there is no room,
+        // dropping the permit subtracts the weight again.
         let permit = Self { waiting: waiting.clone(), weight };
-        (waiting.fetch_add(weight, Relaxed).saturating_add(weight) <= bound).then_some(permit)
+        let before = waiting.fetch_add(weight, Relaxed);
+
+        let fits = before.saturating_add(weight) <= bound;
+        fits.then_some(permit)
     }
 }
 

@@ -7,6 +7,7 @@ use tokio::sync::watch;
 /// One channel wakes its receivers in random order. So in virtual time, each subscriber gets a channel of its own.
 pub(crate) struct Published<T> {
     shared: watch::Sender<T>,
+    /// The subscribers' own channels. `None` in real time.
     separate: Option<Mutex<Vec<watch::Sender<T>>>>,
 }
 
@@ -29,14 +30,20 @@ impl<T: Copy + PartialEq> Published<T> {
     /// Sends `now` if it differs from the current value. Returns whether it did.
     pub(crate) fn update(&self, now: T) -> bool {
         let separate = self.separate();
-        let changed = self.shared.send_if_modified(|before| std::mem::replace(before, now) != now);
+        let changed = self.shared.send_if_modified(|value| {
+            let before = std::mem::replace(value, now);
+            before != now
+        });
+
         if changed && let Some(mut separate) = separate {
+            // A send fails once the subscriber has gone, and its channel is then removed.
             separate.retain(|sender| sender.send(now).is_ok());
         }
         changed
     }
 
     fn separate(&self) -> Option<MutexGuard<'_, Vec<watch::Sender<T>>>> {
-        Some(self.separate.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+        let separate = self.separate.as_ref()?;
+        Some(separate.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

@@ -45,11 +45,13 @@ impl Shared {
         self: Arc<Self>,
         replace: impl Future<Output = Result<(), String>> + Send + 'static,
     ) -> Result<(), String> {
-        if self.is_replacing_state.swap(true, Relaxed) {
+        let was_replacing = self.is_replacing_state.swap(true, Relaxed);
+        if was_replacing {
             return Err("the state is already being replaced".into());
         }
 
-        // A task of its own, because the state machine does nothing else between two steps.
+        // The state machine does nothing else between two steps of a rewind. So this runs in a task of its own,
+        // which the caller cannot cancel halfway.
         let task = self.host.runtime.clone().spawn(async move {
             let replaced = tokio::select! {
                 biased;
@@ -62,7 +64,7 @@ impl Shared {
         task.await.map_err(|error| error.to_string())?
     }
 
-    /// Has one of `sources` send a snapshot at or after `least`, and take one if it has none.
+    /// Fetches a snapshot at or after `least` from one of `sources`. If none has one stored, asks them to take one.
     async fn fetch(&self, sources: &[NodeId], least: Index) -> Result<Snapshot, String> {
         let connector = self.connector().ok_or("the node has no peers")?;
         let status = self.driver_status().await.map_err(|stopped| stopped.to_string())?.raft;
@@ -92,10 +94,10 @@ impl Shared {
         let mut progress = self.progress.subscribe();
         let _has_stopped = progress.wait_for(|progress| progress.applied >= last.index).await.is_err();
 
-        // A restore that fails would stop the node.
         let store = self.host.queues().ok_or("the node has stopped")?.snapshots;
         let group = self.group;
         let open = move || {
+            // Verify first, because a restore that fails would stop the node.
             store.quarantine_damaged(group, Some(last))?;
             store.open(group, last)
         };
@@ -103,13 +105,14 @@ impl Shared {
         opened.ok_or_else(|| format!("the fetched snapshot at {last} is damaged, or has been replaced"))
     }
 
-    /// Takes the `step` back to `at`, and gives the state machine the entries that it asks for.
+    /// Takes the state machine back to `at` with the first `step`, and then gives it the entries that it asks for.
     pub(super) async fn rewind(self: &Arc<Self>, at: LogId, mut step: Rewind) -> Result<(), String> {
         let log = NodeLog::new(Arc::downgrade(self));
         loop {
             let (answer, answered) = oneshot::channel();
             self.inbox.snapshot_event(SnapshotEvent::Rewind(step, answer));
-            let Some(wanted) = answered.await.map_err(|_| self.why().to_string())? else { return Ok(()) };
+            let wanted = answered.await.map_err(|_dropped| self.why().to_string())?;
+            let Some(wanted) = wanted else { return Ok(()) };
 
             // The log is only gone if the leader has meanwhile sent a snapshot, from which the next start continues.
             let Some(entries) = log.entries(wanted, LOAD_BYTES).await else {

@@ -37,11 +37,13 @@ impl Attempts {
             return true;
         }
         self.skipped_pause = false;
+
         let until = Instant::now() + self.pause;
         if until >= self.deadline {
             return false;
         }
         self.pause = (self.pause * 2).min(Self::MAX_PAUSE);
+
         // Boxed to keep every request's future small, since retries are rare.
         let _changed_or_elapsed = Box::pin(time::timeout_at(until, leader_changed.notified())).await;
         true

@@ -37,9 +37,12 @@ impl Shared {
         if !self.takes_checkpoints() {
             return self.read(Self::freeze_now, consistency, None, false).await;
         }
+
+        // An empty read waits until the state is recent enough.
         if consistency != Consistency::Stale {
             self.read(|_, _| (), consistency, None, false).await?;
         }
+
         let (answer, frozen) = oneshot::channel();
         self.inbox.snapshot_event(SnapshotEvent::Freeze(answer));
         frozen.await.map_err(|_dropped| ReadError::Stopped(self.why()))
@@ -52,14 +55,16 @@ impl Shared {
     /// Implements [`Node::snapshot`](crate::Node::snapshot).
     pub(crate) async fn snapshot(&self) -> Result<LogId, SnapshotError> {
         let (answer, outcome) = oneshot::channel();
-        self.inbox.snapshot(answer).map_err(|refusal| match refusal {
-            Refusal::Stopped(stopped) => SnapshotError::Stopped(stopped),
-            Refusal::Overloaded(what) => {
+        match self.inbox.snapshot(answer) {
+            Ok(()) => {}
+            Err(Refusal::Stopped(stopped)) => return Err(SnapshotError::Stopped(stopped)),
+            Err(Refusal::Overloaded(what)) => {
                 self.overloaded();
-                SnapshotError::Overloaded { what }
+                return Err(SnapshotError::Overloaded { what });
             }
-            refusal => SnapshotError::Failed { why: format!("{refusal:?}") },
-        })?;
+            Err(refusal) => return Err(SnapshotError::Failed { why: format!("{refusal:?}") }),
+        }
+
         outcome.await.unwrap_or_else(|_dropped| Err(SnapshotError::Stopped(self.why())))
     }
 
@@ -70,16 +75,19 @@ impl Shared {
         if now.last < base.index {
             return Err(format!("its log ends at index {}", now.last));
         }
+
         if now.commit < base.index {
             // The peer compacted `base`, so it is committed. There may be no leader to say so, because the
             // peer cannot vote yet. A denied vote carries a commit index and promises nothing.
             let body = Body::VoteReply { granted: false, commit: base };
             self.deliver(peer, Message { term: term.max(now.leadership.term), body });
         }
+
         let applied = progress.wait_for(|progress| progress.applied >= base.index);
         if timeout(APPLY_TIMEOUT, applied).await.is_err() {
             return Err(format!("it has not applied index {}", base.index));
         }
+
         self.snapshot_for_peer().await.map(drop).map_err(|error| error.to_string())
     }
 
@@ -92,7 +100,8 @@ impl Shared {
     /// Waits until the guard lets the state that was frozen at `at` become a snapshot.
     pub(crate) async fn approve_snapshot(&self, at: Index) -> Result<(), String> {
         let Some(guard) = self.guard.get() else { return Ok(()) };
-        guard.approve(at, Arc::strong_count(&self.waiting_peers) > 1).await
+        let is_peer_waiting = Arc::strong_count(&self.waiting_peers) > 1;
+        guard.approve(at, is_peer_waiting).await
     }
 
     /// Returns a view of `store` that quarantines damaged snapshots and notifies the driver.
@@ -106,20 +115,28 @@ impl Shared {
 
     pub(crate) fn report_damage(&self, at: LogId, reason: &str) {
         warn!(node = %self.id(), group = %self.group, %at, %reason, "quarantined a damaged snapshot");
-        self.host.on_repair.iter().for_each(|observer| observer("quarantines a snapshot"));
+        if let Some(observer) = &self.host.on_repair {
+            observer("quarantines a snapshot");
+        }
     }
 
     pub(crate) fn report_repair(&self, source: RepairSource) {
         self.meter.repaired(source);
-        let (node, group, source) = (self.id(), self.group, source.name());
+
+        let node = self.id();
+        let group = self.group;
+        let source = source.name();
         warn!(%node, %group, %source, "repaired a damaged snapshot; check this node's disk");
-        self.host.on_repair.iter().for_each(|observer| observer("has repaired a snapshot"));
+
+        if let Some(observer) = &self.host.on_repair {
+            observer("has repaired a snapshot");
+        }
     }
 }
 
 impl Recipient for Shared {
     fn applied(&self) -> Index {
-        // A state that is being replaced makes no snapshot unnecessary.
+        // While the state is being replaced, the node needs even a snapshot of entries that it has applied.
         if self.is_replacing_state.load(Relaxed) { Index(0) } else { Index(self.applied.load(Relaxed)) }
     }
 
@@ -146,7 +163,8 @@ impl Recipient for Shared {
     }
 
     fn deliver(&self, from: NodeId, message: Message) {
-        if !self.inbox.receive(from, message) {
+        let is_queued = self.inbox.receive(from, message);
+        if !is_queued {
             // The leader notices on its next probe, and offers the snapshot again.
             self.message_dropped();
         }

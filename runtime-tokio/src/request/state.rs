@@ -71,7 +71,7 @@ pub(crate) struct Shared {
     pub(crate) on_commit: OnceLock<CommitObserver>,
     /// Has a clone for each snapshot that a peer waits for.
     pub(super) waiting_peers: Arc<()>,
-    /// The time that was spent on writing snapshots, also on those that have failed.
+    /// The time spent writing snapshots, including those that failed.
     pub(crate) writing_time: Mutex<Duration>,
     /// Has a clone while the node fetches a snapshot of entries that it has applied.
     pub(super) snapshot_fetches: Arc<()>,
@@ -118,7 +118,9 @@ impl Shared {
         let leadership = Leadership { term: Term(0), leader: None, role: RoleKind::Follower };
         let progress =
             Progress { leadership, last: Index(0), durable: Index(0), commit: Index(0), applied: Index(0) };
-        let (meter, is_virtual) = (host.meters.of(group), !matches!(host.runner, Runner::Threads(_)));
+        let meter = host.meters.of(group);
+        let is_virtual = !matches!(host.runner, Runner::Threads(_));
+
         Arc::new_cyclic(|shared| Self {
             host,
             group,

@@ -43,8 +43,15 @@ pub(crate) struct Tickets {
 #[derive(Default)]
 struct Issued {
     next: u64,
-    /// Terms do not decrease with the numbers.
-    waiting: BTreeMap<u64, (Term, Responder)>,
+    /// By ticket number. A higher number never has an earlier term.
+    waiting: BTreeMap<u64, Waiter>,
+}
+
+/// A proposer that waits for its ticket to appear in the log.
+struct Waiter {
+    /// The only term in which the command can be appended.
+    term: Term,
+    proposer: Responder,
 }
 
 /// A ticket, for as long as its proposer waits.
@@ -69,7 +76,8 @@ impl Tickets {
 
         // Read under the lock, which orders the terms.
         let term = term();
-        state.waiting.insert(number, (term, Responder::new(sender, Stages::none())));
+        let proposer = Responder::new(sender, Stages::none());
+        state.waiting.insert(number, Waiter { term, proposer });
         let oldest = state.waiting.first_key_value().map_or(number, |(oldest, _)| *oldest);
         drop(state);
 
@@ -96,14 +104,17 @@ impl Tickets {
         }
 
         for entry in entries {
-            while let Some(first) = state.waiting.first_entry().filter(|first| first.get().0 < entry.id.term)
+            // Terms never decrease along the log, so a ticket of an earlier term can no longer appear.
+            while let Some(oldest) = state.waiting.first_entry()
+                && oldest.get().term < entry.id.term
             {
-                first.remove().1.send(Err(Refusal::NotLeader(None)));
+                let waiter = oldest.remove();
+                waiter.proposer.send(Err(Refusal::NotLeader(None)));
             }
-            if let Some((_, proposer)) =
-                self.number_in(&entry).and_then(|number| state.waiting.remove(&number))
-            {
-                waiting.push((entry.id.index, proposer));
+
+            let Some(number) = self.number_in(&entry) else { continue };
+            if let Some(waiter) = state.waiting.remove(&number) {
+                waiting.push((entry.id.index, waiter.proposer));
             }
         }
     }
@@ -115,11 +126,13 @@ impl Tickets {
 
     /// Reports an unknown outcome for all tickets.
     pub(crate) fn abandon(&self, why: &str) {
-        for (_, proposer) in std::mem::take(&mut self.lock().waiting).into_values() {
-            proposer.send(Err(Refusal::Unknown(why.into())));
+        let mut state = self.lock();
+        for waiter in std::mem::take(&mut state.waiting).into_values() {
+            waiter.proposer.send(Err(Refusal::Unknown(why.into())));
         }
     }
 
+    /// Returns the number of the ticket at the end of `entry`, if this node has issued it.
     fn number_in(&self, entry: &Entry) -> Option<u64> {
         let (rest, number) = entry.payload.split_last_chunk()?;
         let is_ours = entry.kind == EntryKind::Command && rest.ends_with(&self.issuer.to_le_bytes());
@@ -144,6 +157,7 @@ pub(crate) struct Appended {
     issuers: BTreeMap<(NodeId, u64), Window>,
 }
 
+/// The appended tickets of one issuer.
 #[derive(Default)]
 struct Window {
     /// Earlier tickets are forgotten, and refused.
@@ -155,26 +169,34 @@ impl Appended {
     /// Records that the command with this ticket is about to be appended in `term`.
     ///
     /// # Errors
-    /// If it must not be.
+    /// If the ticket is for another term, or its command may have been appended already.
     pub(crate) fn admit(&mut self, from: NodeId, ticket: Ticket, term: Term) -> Result<(), Refusal> {
+        // The sender proposes the command anew once it has applied an entry of a later term than the ticket's.
         if ticket.term != term {
             return Err(Refusal::NotLeader(None));
         }
+
         if self.term != term {
             *self = Self { term, issuers: BTreeMap::new() };
         }
 
+        // Forget the tickets for which the sender no longer waits.
         let window = self.issuers.entry((from, ticket.issuer)).or_default();
         window.oldest = window.oldest.max(ticket.oldest);
         while window.numbers.first().is_some_and(|first| *first < window.oldest) {
             window.numbers.pop_first();
         }
 
-        if ticket.number >= window.oldest && window.numbers.insert(ticket.number) {
-            Ok(())
-        } else {
-            Err(Refusal::Unknown("the leader has this command already".into()))
+        let duplicate = || Refusal::Unknown("the leader has this command already".into());
+
+        // A forgotten ticket may be a delayed copy of one that was appended.
+        let is_forgotten = ticket.number < window.oldest;
+        if is_forgotten {
+            return Err(duplicate());
         }
+
+        let is_new = window.numbers.insert(ticket.number);
+        if is_new { Ok(()) } else { Err(duplicate()) }
     }
 
     /// Takes back [`Appended::admit`], because the core has refused the command.
