@@ -93,7 +93,9 @@ impl<S: StateMachine> Builder<S> {
             Home::Own { .. } => Ok(()),
         });
         self.settings.config_error = valid.err();
+
         config.apply_to(&mut self.settings.config);
+
         // The core's settings were applied above.
         let NodeConfig {
             request_timeout,
@@ -121,6 +123,7 @@ impl<S: StateMachine> Builder<S> {
     pub fn config(mut self, change: impl FnOnce(&mut Config)) -> Self {
         let Config { id, group, .. } = self.settings.config;
         change(&mut self.settings.config);
+
         self.settings.config.id = id;
         self.settings.config.group = group;
         self

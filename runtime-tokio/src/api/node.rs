@@ -188,7 +188,7 @@ impl<S: StateMachine> Node<S> {
     /// Waits until the [guard](Builder::guard_snapshots) lets the state that was just frozen at `at` be written.
     ///
     /// # Errors
-    /// Why it must not be.
+    /// The guard's reason, if the state must not be written.
     #[doc(hidden)]
     pub async fn approve_backup(&self, at: Index) -> Result<(), String> {
         let Some(guard) = self.shared().guard.get() else { return Ok(()) };
@@ -199,15 +199,15 @@ impl<S: StateMachine> Node<S> {
     /// if necessary, so that a slow writer holds no copy in memory.
     ///
     /// # Errors
-    /// Why there is none.
+    /// The reason, if the node cannot provide such a state.
     #[doc(hidden)]
     pub fn state_for_backup(&self, least: Index) -> BoxFuture<Result<BackupState, String>> {
         Box::pin(self.shared().clone().state_for_backup(least))
     }
 
     /// Keeps the last `bytes` of applied entries in memory for later [feeds](Node::subscribe), and calls `on_commit`
-    /// before committed entries are applied. It gets the last one, and whether this node has committed them as the leader.
-    /// It runs on the driver's task, so it must be quick. Only the first observer counts.
+    /// before committed entries are applied. The observer gets the id of the last such entry, and whether this node has
+    /// committed them as the leader. It runs on the driver's task, so it must be quick. Only the first observer counts.
     #[doc(hidden)]
     pub fn follow_log(&self, bytes: usize, on_commit: Box<dyn Fn(LogId, bool) + Send + Sync>) {
         self.shared().recent.retain(bytes);
@@ -417,9 +417,11 @@ impl<S: StateMachine> Node<S> {
             if enough(&now) {
                 return Ok(now);
             }
+
             if let Some(stopped) = &*self.shared().stopped.borrow() {
                 return Err(stopped.clone());
             }
+
             tokio::select! {
                 biased;
                 Ok(()) = progress.changed() => {}

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{Config, GroupId, Index, NodeId, Raft, Run, Snapshot, driver::Screen};
+use quorate_core::{Config, GroupId, Index, NodeId, Raft, Recovered, Run, Snapshot, driver::Screen};
 use tokio::{runtime::Handle, sync::oneshot};
 use tracing::{info, warn};
 
@@ -115,22 +115,13 @@ impl Settings {
 
     async fn run(mut self, machine: AnyMachine) -> Result<Node<AnyMachine>, StartError> {
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
-        if let Some(config_error) = self.config_error.take() {
-            return Err(config_error.into());
-        }
-        self.config.validate()?;
-        let stall = self.disk_stall_timeout.unwrap_or(self.config.election_timeout);
-        validate_driver(self.request_timeout, self.shutdown_timeout, stall, self.max_pending)?;
-        self.snapshots.validate()?;
-        let (host, own) = match std::mem::replace(
-            &mut self.home,
-            Home::Own { host: HostBuilder::new(self.config.id), store: None },
-        ) {
-            Home::Host(host) => (host, false),
-            Home::Own { host, store } => (store.ok_or(StartError::NoStore)?(host)?, true),
-        };
+        self.validate()?;
+
+        let owns_host = matches!(self.home, Home::Own { .. });
+        let host = self.take_host()?;
+
         let (alive, mut ended) = track_threads();
-        match self.assemble(&host, own, machine, alive).await {
+        match self.assemble(&host, owns_host, machine, alive).await {
             Ok((shared, driver)) => {
                 tokio::spawn(Box::new(driver).run(ended));
                 Ok(Node::new(shared))
@@ -138,7 +129,7 @@ impl Settings {
             Err(error) => {
                 // Wait until everything is closed, so that the caller can reopen it.
                 ended.wait().await;
-                if own {
+                if owns_host {
                     host.shutdown().await;
                 }
                 Err(error)
@@ -146,10 +137,35 @@ impl Settings {
         }
     }
 
+    fn validate(&mut self) -> Result<(), StartError> {
+        if let Some(config_error) = self.config_error.take() {
+            return Err(config_error.into());
+        }
+
+        self.config.validate()?;
+        let disk_stall_timeout = self.disk_stall_timeout.unwrap_or(self.config.election_timeout);
+        validate_driver(self.request_timeout, self.shutdown_timeout, disk_stall_timeout, self.max_pending)?;
+        self.snapshots.validate()?;
+        Ok(())
+    }
+
+    /// Takes the host out of the settings, and starts it if it is the node's own.
+    fn take_host(&mut self) -> Result<Host, StartError> {
+        let placeholder = Home::Own { host: HostBuilder::new(self.config.id), store: None };
+        match std::mem::replace(&mut self.home, placeholder) {
+            Home::Host(host) => Ok(host),
+            Home::Own { host, store } => {
+                let open_store = store.ok_or(StartError::NoStore)?;
+                open_store(host)
+            }
+        }
+    }
+
+    /// Opens the group in the store, restores the state machine, and builds the core and its driver.
     async fn assemble(
         self,
         host: &Host,
-        own: bool,
+        owns_host: bool,
         machine: AnyMachine,
         alive: Alive,
     ) -> Result<(Arc<Shared>, Driver), StartError> {
@@ -160,6 +176,7 @@ impl Settings {
             SlotError::Closed => StartError::HostClosed,
         })?;
         let queues = host.shared.queues().ok_or(StartError::HostClosed)?;
+
         let shared = Shared::new(
             group,
             self.limits(),
@@ -177,13 +194,15 @@ impl Settings {
 
         // From here on the store thread may have the group open. The guard closes it, even if this future is
         // dropped.
-        let mut guard = ShutdownGuard::new(shared.clone(), slot, own.then(|| host.clone()));
+        let mut guard = ShutdownGuard::new(shared.clone(), slot, owns_host.then(|| host.clone()));
+
         let (answer, opened) = oneshot::channel();
         let job = host::Job::Open(Opening { group, handle: shared.clone(), answer });
         queues.writes.send(job).map_err(|_| StartError::HostClosed)?;
         // Closing the host waits for all queue handles to drop, and this future may stay unpolled
         // indefinitely.
         drop(queues);
+
         // The sender is dropped if the store failed before it reached this request.
         let Open { mut recovered, commit_hint } = opened.await.map_err(|_| StartError::HostClosed)??;
 
@@ -206,18 +225,22 @@ impl Settings {
             }
         }
 
-        let quit = Arc::new(AtomicBool::new(false));
         let base = Snapshot { last: recovered.base, membership: recovered.base_membership.clone() };
         if base.last.index == Index(0) {
             shared.origin.get_or_init(|| base.clone());
         }
+
+        // Start the apply worker.
+        let quit = Arc::new(AtomicBool::new(false));
         let (applying, abandon) = Abandonable::new(alive.clone());
         let worker = apply::Applier::new(machine, base, shared.clone(), quit.clone(), applying);
         let name = || format!("quorate-{id}-apply-{group}");
         // A lone group gets a dedicated thread. Among thousands of groups most are idle, so they share a
         // pool.
-        let usage = if own { ThreadUse::Dedicated } else { ThreadUse::Pooled };
+        let usage = if owns_host { ThreadUse::Dedicated } else { ThreadUse::Pooled };
         let jobs = host.shared.runner.spawn_serial(name, Kind::Apply, usage, worker)?;
+
+        // Restore the state machine.
         let snapshot = Box::pin(shared.open_intact_snapshot(&mut recovered, &jobs, &guard)).await?;
         let snapshot_bytes = snapshot.as_ref().map_or(0, |reader| reader.info().bytes);
         let (answer, started) = oneshot::channel();
@@ -228,6 +251,7 @@ impl Settings {
             at: recovered.snapshot.as_ref().map_or(recovered.base, |snapshot| snapshot.last),
             source: "the state machine panicked".into(),
         })??;
+
         if shared.guard.get().is_some() {
             Box::pin(show_log(&shared, &jobs, at.last.index.next()..=recovered.last)).await;
         }
@@ -236,16 +260,9 @@ impl Settings {
         recovered.applied = at.last.index;
         shared.applied.store(at.last.index.0, Relaxed);
         if let Some(every) = self.compare_state_every {
-            let restored = recovered.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.last.index);
-            let origin = Origin { incarnation: recovered.incarnation, restored };
-            let host = host.shared.clone();
-            let meter = shared.meter.clone();
-            let found = shared.findings.clone();
-            let members = at.membership.members();
-            let detector =
-                DivergenceDetector::new(group, Stride::new(every), origin, members, host, meter, found);
-            shared.detector.get_or_init(|| detector);
+            enable_state_comparison(&shared, every, &recovered, &at);
         }
+
         let mut snapshots =
             SnapshotManager::new(&self.snapshots, &shared, &queues, alive, &recovered, snapshot_bytes)
                 .scrub_every(self.scrub_interval);
@@ -257,25 +274,32 @@ impl Settings {
             );
             snapshots.keep_log();
         }
+
         info!(
             node = %id, %group, members,
             incarnation = %recovered.incarnation, last = %recovered.last, applied = %recovered.applied,
             "starting"
         );
 
-        let stall = self.disk_stall_timeout.unwrap_or(self.config.election_timeout);
+        // Build the core. It consumes the configuration and the recovered state, so a recording needs copies.
+        let disk_stall_timeout = self.disk_stall_timeout.unwrap_or(self.config.election_timeout);
         let now = host.shared.clock.now();
         #[cfg(feature = "record")]
-        let origin = self.recording.map(|recording| (recording, self.config.clone(), recovered.clone()));
+        let to_record = self.recording.map(|recording| (recording, self.config.clone(), recovered.clone()));
         let screen = Screen::new(id, &recovered, commit_hint);
         let raft = Raft::new(self.config, recovered, now)?;
+
         // Start recording only after the core has validated the recovered state.
         #[cfg(feature = "record")]
-        let recorder = origin.map(|(recording, config, recovered)| {
-            let (recorder, record_queue) = recording.start(&config, &recovered, now, snapshots.alive());
-            shared.record_queue.get_or_init(|| record_queue);
-            recorder
-        });
+        let recorder = match to_record {
+            Some((recording, config, recovered)) => {
+                let (recorder, record_queue) = recording.start(&config, &recovered, now, snapshots.alive());
+                shared.record_queue.get_or_init(|| record_queue);
+                Some(recorder)
+            }
+            None => None,
+        };
+
         shared.leadership.update(Leadership::of(&raft));
         shared.progress.update(Progress::of(&raft, at.last.index));
 
@@ -284,6 +308,7 @@ impl Settings {
         if let Some(why) = host.shared.verifier.fenced() {
             shared.inbox.stop(StopReason::Storage(why.to_string().into()));
         }
+
         let driver = Driver::new(Parts {
             guard,
             raft: RecordedRaft::new(
@@ -298,9 +323,9 @@ impl Settings {
             applied: at.last.index,
             now,
             shutdown_timeout: self.shutdown_timeout,
-            disk_stall_timeout: stall,
+            disk_stall_timeout,
             leader_preference: self.leader_preference,
-            abandon: self.abandon_after.map(|patience| (patience, Box::new(abandon) as _)),
+            abandon: self.abandon_after.map(|timeout| (timeout, Box::new(abandon) as _)),
         });
         Ok((shared, driver))
     }
@@ -314,13 +339,30 @@ impl Settings {
     }
 }
 
+/// Sets up divergence detection for a state machine that starts at `at`.
+fn enable_state_comparison(shared: &Shared, every: NonZeroU64, recovered: &Recovered, at: &Snapshot) {
+    let restored = recovered.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.last.index);
+    let origin = Origin { incarnation: recovered.incarnation, restored };
+
+    let detector = DivergenceDetector::new(
+        shared.group,
+        Stride::new(every),
+        origin,
+        at.membership.members(),
+        shared.host.clone(),
+        shared.meter.clone(),
+        shared.findings.clone(),
+    );
+    shared.detector.get_or_init(|| detector);
+}
+
 /// Shows the state machine the entries that it is going to replay.
 async fn show_log(shared: &Arc<Shared>, jobs: &serial::Sender<apply::Job>, mut range: RangeInclusive<Index>) {
     let log = NodeLog::new(Arc::downgrade(shared));
-    while !range.is_empty()
-        && let Some(entries) = log.entries(range.clone(), LOAD_BYTES).await
-        && let Some(last) = entries.iter().last().map(Run::last)
-    {
+    while !range.is_empty() {
+        let Some(entries) = log.entries(range.clone(), LOAD_BYTES).await else { return };
+        let Some(last) = entries.iter().last().map(Run::last) else { return };
+
         range = last.next()..=*range.end();
         drop(jobs.send(apply::Job::LookAhead(entries)));
     }
