@@ -122,50 +122,72 @@ impl Config {
     /// # Errors
     /// The first field that is not, with its valid range.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let election = micros(self.election_timeout);
+        let id = self.id.0;
+        require(id > 0 && id < u64::MAX, "id", id, "from 1 to 2^64 - 2")?;
+        self.validate_timing()?;
+        self.validate_limits()
+    }
+
+    fn validate_timing(&self) -> Result<(), ConfigError> {
         let heartbeat = micros(self.heartbeat_interval);
-        let rule = |ok: bool, field, value, rule| {
-            if ok { Ok(()) } else { Err(ConfigError { field, value, rule }) }
-        };
-        rule(self.id.0 > 0 && self.id.0 < u64::MAX, "id", self.id.0, "from 1 to 2^64 - 2")?;
-        rule(heartbeat >= 1000, "heartbeat_interval (µs)", heartbeat, "at least 1 ms")?;
-        let twice = heartbeat.saturating_mul(2);
-        rule(election >= twice, "election_timeout (µs)", election, "at least twice heartbeat_interval")?;
-        rule(election <= 3_600_000_000, "election_timeout (µs)", election, "at most an hour")?;
-        let drift = micros(self.max_clock_drift);
-        let fits = !self.lease_reads || drift <= election / 2;
-        rule(fits, "max_clock_drift (µs)", drift, "at most half of election_timeout")?;
+        require(heartbeat >= 1000, "heartbeat_interval (µs)", heartbeat, "at least 1 ms")?;
+
+        // A follower must hear from a live leader well before it times out (paper §5.2).
+        let election = micros(self.election_timeout);
+        let min_election = heartbeat.saturating_mul(2);
+        let field = "election_timeout (µs)";
+        require(election >= min_election, field, election, "at least twice heartbeat_interval")?;
+        require(election <= 3_600_000_000, field, election, "at most an hour")?;
+
+        // The drift matters only to leases, which it shortens.
+        if self.lease_reads {
+            let drift = micros(self.max_clock_drift);
+            require(
+                drift <= election / 2,
+                "max_clock_drift (µs)",
+                drift,
+                "at most half of election_timeout",
+            )?;
+        }
+
         let quiesce = micros(self.quiesce_after);
-        let fits = quiesce == 0 || quiesce >= election;
-        rule(fits, "quiesce_after (µs)", quiesce, "zero, or at least election_timeout")?;
+        let is_valid = quiesce == 0 || quiesce >= election;
+        require(is_valid, "quiesce_after (µs)", quiesce, "zero, or at least election_timeout")
+    }
+
+    fn validate_limits(&self) -> Result<(), ConfigError> {
+        // An append's frame needs room for many small runs whose headers are longer than their entries.
+        let append_bytes = self.max_append_bytes;
+        let in_range = (1..=MAX_FRAME / 8).contains(&append_bytes);
+        require(in_range, "max_append_bytes", append_bytes as u64, "from 1 B to 8 MiB")?;
+
         // An entry cannot be split, so every accepted batch must fit in a frame or it could never be
-        // replicated. The append limit leaves room for many small runs whose headers are longer than their
-        // entries.
-        let append = self.max_append_bytes;
-        rule((1..=MAX_FRAME / 8).contains(&append), "max_append_bytes", append as u64, "from 1 B to 8 MiB")?;
-        let batch = self.max_uncommitted_bytes;
-        rule(
-            (1..=MAX_FRAME / 2).contains(&batch),
-            "max_uncommitted_bytes",
-            batch as u64,
-            "from 1 B to 32 MiB",
-        )?;
+        // replicated.
+        let batch_bytes = self.max_uncommitted_bytes;
+        let in_range = (1..=MAX_FRAME / 2).contains(&batch_bytes);
+        require(in_range, "max_uncommitted_bytes", batch_bytes as u64, "from 1 B to 32 MiB")?;
+
         for (field, bytes) in [
             ("max_inflight_bytes", self.max_inflight_bytes),
             ("max_unpersisted_bytes", self.max_unpersisted_bytes),
             ("max_applying_bytes", self.max_applying_bytes),
         ] {
-            rule((1..=1 << 30).contains(&bytes), field, bytes as u64, "from 1 B to 1 GiB")?;
+            require((1..=1 << 30).contains(&bytes), field, bytes as u64, "from 1 B to 1 GiB")?;
         }
+
         for (field, count) in [
             ("max_inflight_messages", self.max_inflight_messages),
             ("max_reads", self.max_reads),
             ("max_actions", self.max_actions),
         ] {
-            rule((1..=1 << 20).contains(&count), field, count as u64, "from 1 to 1,048,576")?;
+            require((1..=1 << 20).contains(&count), field, count as u64, "from 1 to 1,048,576")?;
         }
         Ok(())
     }
+}
+
+fn require(is_valid: bool, field: &'static str, value: u64, rule: &'static str) -> Result<(), ConfigError> {
+    if is_valid { Ok(()) } else { Err(ConfigError { field, value, rule }) }
 }
 
 pub(crate) fn micros(duration: Duration) -> u64 {

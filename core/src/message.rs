@@ -200,6 +200,7 @@ impl Message {
     pub const fn claims(&self) -> Claims {
         const NOTHING: Claims = Claims { hard_state: false, log: None };
         const TERM_AND_VOTE: Claims = Claims { hard_state: true, log: None };
+
         match &self.body {
             // A pre-vote is not binding.
             Body::PreVote { .. } | Body::PreVoteReply { .. } => NOTHING,
@@ -252,45 +253,46 @@ impl Message {
     #[inline]
     pub fn validate(&self) -> Result<(), Malformed> {
         // Before its first election a node is in term 0, and sends only pre-votes and their replies.
-        let early = matches!(self.body, Body::PreVote { .. } | Body::PreVoteReply { .. });
-        if self.term >= Term::LIMIT || self.term == Term(0) && !early {
+        let is_pre_vote = matches!(self.body, Body::PreVote { .. } | Body::PreVoteReply { .. });
+        let is_too_early = self.term == Term(0) && !is_pre_vote;
+        if self.term >= Term::LIMIT || is_too_early {
             return Err(Malformed::Term(self.term));
         }
+
         match &self.body {
-            Body::PreVote { last, .. } => log_id(*last, self.term),
+            Body::PreVote { last, .. } => check_log_id(*last, self.term),
             Body::Vote { last, commit, .. } => {
-                log_id(*last, self.term)?;
-                // The commit index cannot be beyond the end of the log.
-                log_id(*commit, last.term)?;
-                if commit.index <= last.index { Ok(()) } else { Err(Malformed::Index(commit.index)) }
+                check_log_id(*last, self.term)?;
+
+                // The committed entry cannot be beyond the end of the log, in term or in index.
+                check_log_id(*commit, last.term)?;
+                if commit.index > last.index {
+                    return Err(Malformed::Index(commit.index));
+                }
+                Ok(())
             }
-            Body::VoteReply { commit, .. } => log_id(*commit, self.term),
+            Body::VoteReply { commit, .. } => check_log_id(*commit, self.term),
             Body::InstallSnapshot { snapshot } => {
+                // A snapshot includes at least one entry.
                 let last = snapshot.last;
                 if last.index == Index(0) {
-                    Err(Malformed::Index(last.index))
-                } else {
-                    log_id(last, self.term)
+                    return Err(Malformed::Index(last.index));
                 }
+                check_log_id(last, self.term)
             }
-            Body::Conflict { prev, hint } => index(*prev).and_then(|()| log_id(*hint, self.term)),
+            Body::Conflict { prev, hint } => {
+                check_index(*prev)?;
+                check_log_id(*hint, self.term)
+            }
             Body::Append { prev, commit, entries } => {
-                index(*commit)?;
-                log_id(*prev, self.term)?;
-                let mut end = *prev;
-                for run in entries {
-                    let term = (end.term.max(Term(1))..=self.term).contains(&run.term());
-                    if run.first() != end.index.next() || !term {
-                        return Err(Malformed::Entries { after: end, found: run.last_id() });
-                    }
-                    end = run.last_id();
-                }
-                index(end.index)
+                check_index(*commit)?;
+                check_log_id(*prev, self.term)?;
+                check_entries(*prev, entries, self.term)
             }
-            Body::Appended { up_to: at }
-            | Body::Heartbeat { commit: at, .. }
-            | Body::Commit { commit: at } => index(*at),
-            Body::ReadIndexReply { index: at, .. } => index(at.unwrap_or_default()),
+            Body::Appended { up_to: index }
+            | Body::Heartbeat { commit: index, .. }
+            | Body::Commit { commit: index } => check_index(*index),
+            Body::ReadIndexReply { index, .. } => check_index(index.unwrap_or_default()),
             Body::PreVoteReply { .. }
             | Body::HeartbeatReply { .. }
             | Body::ReadIndex { .. }
@@ -327,15 +329,35 @@ pub enum Malformed {
 }
 
 #[inline]
-fn index(index: Index) -> Result<(), Malformed> {
+fn check_index(index: Index) -> Result<(), Malformed> {
     if index < Index::LIMIT { Ok(()) } else { Err(Malformed::Index(index)) }
 }
 
+/// Checks that `id` could be the end of a log whose terms are at most `max_term`.
 #[inline]
-fn log_id(id: LogId, term: Term) -> Result<(), Malformed> {
-    let half_zero = (id.index == Index(0)) != (id.term == Term(0));
-    if half_zero || id.term > term {
-        return Err(Malformed::LogId { id, term });
+fn check_log_id(id: LogId, max_term: Term) -> Result<(), Malformed> {
+    // The empty log ends at index 0 in term 0. For an entry, both start at 1.
+    let is_half_zero = (id.index == Index(0)) != (id.term == Term(0));
+    if is_half_zero || id.term > max_term {
+        return Err(Malformed::LogId { id, term: max_term });
     }
-    index(id.index)
+    check_index(id.index)
+}
+
+/// Checks that `entries` could follow `prev` in the log of the leader of `leader_term`.
+#[inline]
+fn check_entries(prev: LogId, entries: &Few<Run>, leader_term: Term) -> Result<(), Malformed> {
+    let mut last = prev;
+    for run in entries {
+        // Terms never decrease along a log, and a leader has no entry from a later term than its own.
+        let min_term = last.term.max(Term(1));
+        let has_valid_term = (min_term..=leader_term).contains(&run.term());
+        let is_consecutive = run.first() == last.index.next();
+        if !is_consecutive || !has_valid_term {
+            return Err(Malformed::Entries { after: last, found: run.last_id() });
+        }
+        last = run.last_id();
+    }
+
+    check_index(last.index)
 }
