@@ -115,11 +115,15 @@ impl TryFrom<Bytes> for Batch {
         if block.is_empty() {
             return Ok(Self { count: 0, block });
         }
+
+        // A block contains no term or index, so any valid position will do for parsing.
         let run = Run::parse(Term(1), Index(1), block)?;
         if let Some(other) = run.iter().find(|entry| entry.kind != EntryKind::Command) {
             return Err(BlockError::NoCommand { kind: other.kind });
         }
-        Ok(Self { count: u32::try_from(run.count()).unwrap_or(u32::MAX), block: run.block().clone() })
+
+        let count = u32::try_from(run.count()).unwrap_or(u32::MAX);
+        Ok(Self { count, block: run.block().clone() })
     }
 }
 
@@ -162,7 +166,9 @@ impl<P: AsRef<[u8]>> From<&[P]> for Batch {
         for command in commands {
             put_entry(&mut block, EntryKind::Command, command.as_ref());
         }
-        Self { count: u32::try_from(commands.len()).unwrap_or(u32::MAX), block: block.into() }
+
+        let count = u32::try_from(commands.len()).unwrap_or(u32::MAX);
+        Self { count, block: block.into() }
     }
 }
 
@@ -271,7 +277,10 @@ impl Run {
     #[must_use]
     pub(crate) fn of(term: Term, first: Index, batch: Batch) -> Option<Self> {
         let Batch { count, block } = batch;
-        (count > 0).then(|| Self::new(term, first, count, false, block))
+        if count == 0 {
+            return None;
+        }
+        Some(Self::new(term, first, count, false, block))
     }
 
     /// `count` must be at least 1.
@@ -303,24 +312,32 @@ impl Run {
     /// # Errors
     /// If the bytes are not a sequence of complete, valid entries, or the term or an index is out of range.
     pub fn parse(term: Term, first: Index, block: Bytes) -> Result<Self, BlockError> {
-        let (mut at, mut count, mut has_membership) = (0_usize, 0_u32, false);
+        let mut at = 0_usize;
+        let mut count = 0_u32;
+        let mut has_membership = false;
         while at < block.len() {
             let (code, len) = header(&block, at).ok_or(BlockError::Truncated { at })?;
             let kind = EntryKind::from_code(code).ok_or(BlockError::Kind { kind: code, at })?;
             let start = at.saturating_add(ENTRY_HEADER);
-            let payload = block.get(start..start.saturating_add(len)).ok_or(BlockError::Truncated { at })?;
+            let end = start.saturating_add(len);
+            let payload = block.get(start..end).ok_or(BlockError::Truncated { at })?;
+
             if kind == EntryKind::Membership {
                 Membership::decode(payload).map_err(|_| BlockError::Membership { at })?;
                 has_membership = true;
             }
-            at = start.saturating_add(len);
+
+            at = end;
             count = count.checked_add(1).ok_or(BlockError::Range { term, first })?;
         }
         if count == 0 {
             return Err(BlockError::Empty);
         }
+
         let run = Self::new(term, first, count, has_membership, block);
-        if term.0 == 0 || first.0 == 0 || term >= Term::LIMIT || run.last() >= Index::LIMIT {
+        let has_valid_term = term > Term(0) && term < Term::LIMIT;
+        let has_valid_indexes = first > Index(0) && run.last() < Index::LIMIT;
+        if !has_valid_term || !has_valid_indexes {
             return Err(BlockError::Range { term, first });
         }
         Ok(run)
@@ -389,9 +406,10 @@ impl Run {
 
     /// Iterates over owned entries, which share the block.
     pub fn entries(&self) -> impl Iterator<Item = Entry> + '_ {
-        let entry =
-            |EntryRef { id, kind, payload }| Entry { id, kind, payload: self.block().slice_ref(payload) };
-        self.iter().map(entry)
+        self.iter().map(|EntryRef { id, kind, payload }| {
+            let payload = self.block().slice_ref(payload);
+            Entry { id, kind, payload }
+        })
     }
 
     /// Returns the entries from index `from` on; `None` if there are none.
@@ -400,7 +418,8 @@ impl Run {
         if from <= self.first() {
             return Some(self.clone());
         }
-        self.split(from).1
+        let (_, tail) = self.split(from);
+        tail
     }
 
     /// Returns the entries before index `end`; `None` if there are none.
@@ -409,7 +428,8 @@ impl Run {
         if end > self.last() {
             return Some(self.clone());
         }
-        self.split(end).0
+        let (head, _) = self.split(end);
+        head
     }
 
     /// Returns the longest prefix that fits in `bytes`, but at least one entry.
@@ -418,29 +438,34 @@ impl Run {
         if self.bytes() <= bytes {
             return self.clone();
         }
-        let (mut at, mut count) = (0_usize, 0_u64);
+
+        let mut at = 0_usize;
+        let mut count = 0_u64;
         while let Some((_, len)) = header(self.block(), at) {
-            let next = at.saturating_add(ENTRY_HEADER).saturating_add(len);
-            if next > bytes && count > 0 {
+            let end = at.saturating_add(ENTRY_HEADER).saturating_add(len);
+            if end > bytes && count > 0 {
                 break;
             }
-            at = next;
+            at = end;
             count = count.saturating_add(1);
         }
+
         self.ending_before(self.first().plus(count)).unwrap_or_else(|| self.clone())
     }
 
     /// Iterates over the membership entries and their indexes.
     pub fn memberships(&self) -> impl Iterator<Item = (Index, Membership)> + '_ {
-        let entries = self.has_membership().then(|| self.iter());
-        entries.into_iter().flatten().filter(|entry| entry.kind == EntryKind::Membership).filter_map(
-            |entry| {
-                // Every constructor ensures that memberships are valid, so none is skipped here.
-                Some((entry.id.index, Membership::decode(entry.payload).ok()?))
-            },
-        )
+        // Skip the scan of a run that has none.
+        let entries = self.has_membership().then(|| self.iter()).into_iter().flatten();
+
+        entries.filter(|entry| entry.kind == EntryKind::Membership).filter_map(|entry| {
+            // Every constructor ensures that memberships are valid, so none is skipped here.
+            let membership = Membership::decode(entry.payload).ok()?;
+            Some((entry.id.index, membership))
+        })
     }
 
+    /// Returns the entries before index `at`, and those from `at` on. An empty side is `None`.
     fn split(&self, at: Index) -> (Option<Self>, Option<Self>) {
         let mut offset = 0_usize;
         let mut index = self.first();
@@ -451,18 +476,24 @@ impl Run {
             offset = offset.saturating_add(ENTRY_HEADER).saturating_add(len);
             index = index.next();
         }
-        (
-            self.part(self.first(), index, self.block().slice(..offset)),
-            self.part(index, self.last().next(), self.block().slice(offset..)),
-        )
+
+        let head = self.part(self.first(), index, self.block().slice(..offset));
+        let tail = self.part(index, self.last().next(), self.block().slice(offset..));
+        (head, tail)
     }
 
+    /// Returns a run of the entries `first..end`, which `block` holds; `None` if there are none.
     fn part(&self, first: Index, end: Index, block: Bytes) -> Option<Self> {
         let count = u32::try_from(end.since(first)).unwrap_or(u32::MAX);
-        let part = |has_membership, block| Self::new(self.term(), first, count, has_membership, block);
-        let has_membership = self.has_membership()
-            && part(true, block.clone()).iter().any(|entry| entry.kind == EntryKind::Membership);
-        (count > 0).then(|| part(has_membership, block))
+        if count == 0 {
+            return None;
+        }
+
+        // This run's memberships may all be in the other part.
+        let mut entries = EntryRefs { rest: &block, term: self.term(), index: first };
+        let has_membership =
+            self.has_membership() && entries.any(|entry| entry.kind == EntryKind::Membership);
+        Some(Self::new(self.term(), first, count, has_membership, block))
     }
 }
 
@@ -499,6 +530,7 @@ impl<'a> Iterator for EntryRefs<'a> {
         let ([code, len @ ..], rest) = self.rest.split_first_chunk::<ENTRY_HEADER>()?;
         let (payload, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
         let id = LogId::new(self.term, self.index);
+
         self.rest = rest;
         self.index = self.index.next();
         Some(EntryRef { id, kind: EntryKind::from_code(*code)?, payload })
@@ -510,10 +542,11 @@ impl Few<Run> {
     #[inline(always)]
     pub(crate) fn bytes(&self) -> usize {
         #[inline(never)]
-        fn of_all(runs: &[Run]) -> usize {
+        fn total_bytes(runs: &[Run]) -> usize {
             runs.iter().map(Run::bytes).sum()
         }
-        if let Some(run) = self.only() { run.bytes() } else { of_all(self.as_slice()) }
+
+        if let Some(run) = self.only() { run.bytes() } else { total_bytes(self.as_slice()) }
     }
 }
 
@@ -529,6 +562,7 @@ pub(crate) fn put_header(block: &mut Vec<u8>, kind: EntryKind, len: usize) {
     block.extend_from_slice(&[kind.code(), a, b, c, d]);
 }
 
+/// Reads the kind code and the payload length of the entry at byte offset `at`.
 fn header(block: &[u8], at: usize) -> Option<(u8, usize)> {
     let [kind, len @ ..] = block.get(at..)?.first_chunk::<ENTRY_HEADER>()?;
     Some((*kind, u32::from_le_bytes(*len) as usize))

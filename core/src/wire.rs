@@ -27,6 +27,7 @@ pub const KNOWN_VERSIONS: &[u8] = &[1];
 /// The longest frame that [`decode`] accepts. It bounds what a peer can make a node buffer.
 pub const MAX_FRAME: usize = 64 << 20;
 
+/// The bytes before the header: the version and the header's length.
 const PREFIX: usize = 5;
 
 /// An encoded message, in pieces suitable for one vectored write. It borrows the entries instead of copying
@@ -130,12 +131,18 @@ pub enum DecodeError {
 #[must_use]
 pub fn encode(message: &Message) -> Frame<'_> {
     let entries = if let Body::Append { entries, .. } = &message.body { entries.as_slice() } else { &[] };
-    Frame { head: hot::head(message).map_or_else(|| long_head(message), Head::Short), entries }
+    let head = match hot::head(message) {
+        Some(head) => Head::Short(head),
+        None => long_head(message),
+    };
+    Frame { head, entries }
 }
 
+/// Encodes the head of any message, with prost.
 fn long_head(message: &Message) -> Head {
     let header = header_of(message);
     let len = header.encoded_len();
+
     let mut head = Vec::with_capacity(PREFIX.saturating_add(len));
     head.push(VERSION);
     head.extend_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_le_bytes());
@@ -157,11 +164,13 @@ pub fn decode(frame: &[u8]) -> Result<Message, DecodeError> {
     if len > MAX_FRAME {
         return Err(DecodeError::TooLong { len });
     }
+
     let (header_len, rest) =
         rest.split_first_chunk::<4>().ok_or(DecodeError::Truncated { len, wanted: PREFIX })?;
     let header_len = u32::from_le_bytes(*header_len) as usize;
     let wanted = PREFIX.saturating_add(header_len);
     let (header, blocks) = rest.split_at_checked(header_len).ok_or(DecodeError::Truncated { len, wanted })?;
+
     let message = match hot::message(header, blocks, len) {
         Some(message) => message?,
         None => {
@@ -169,31 +178,38 @@ pub fn decode(frame: &[u8]) -> Result<Message, DecodeError> {
             message_of(header, blocks, len)?
         }
     };
+
     message.validate()?;
     Ok(message)
 }
 
 fn header_of(message: &Message) -> Header {
-    let body = match &message.body {
-        Body::PreVote { id, last } => Kind::PreVote(PreVote { id: id_out(*id), last: log_id_out(*last) }),
+    let kind = match &message.body {
+        Body::PreVote { id, last } => {
+            Kind::PreVote(PreVote { id: encode_id(*id), last: encode_log_id(*last) })
+        }
         Body::PreVoteReply { id, granted } => {
-            Kind::PreVoteReply(PreVoteReply { id: id_out(*id), granted: *granted })
+            Kind::PreVoteReply(PreVoteReply { id: encode_id(*id), granted: *granted })
         }
-        Body::Vote { last, commit, transfer } => {
-            Kind::Vote(Vote { last: log_id_out(*last), commit: log_id_out(*commit), transfer: *transfer })
-        }
+        Body::Vote { last, commit, transfer } => Kind::Vote(Vote {
+            last: encode_log_id(*last),
+            commit: encode_log_id(*commit),
+            transfer: *transfer,
+        }),
         Body::VoteReply { granted, commit } => {
-            Kind::VoteReply(VoteReply { granted: *granted, commit: log_id_out(*commit) })
+            Kind::VoteReply(VoteReply { granted: *granted, commit: encode_log_id(*commit) })
         }
         Body::Append { prev, commit, entries } => {
             let runs = entries
                 .iter()
                 .map(|run| RunHeader { term: run.term().0, bytes: run.bytes() as u64 })
                 .collect();
-            Kind::Append(Append { prev: log_id_out(*prev), commit: commit.0, runs })
+            Kind::Append(Append { prev: encode_log_id(*prev), commit: commit.0, runs })
         }
         Body::Appended { up_to } => Kind::Appended(Appended { up_to: up_to.0 }),
-        Body::Conflict { prev, hint } => Kind::Conflict(Conflict { prev: prev.0, hint: log_id_out(*hint) }),
+        Body::Conflict { prev, hint } => {
+            Kind::Conflict(Conflict { prev: prev.0, hint: encode_log_id(*hint) })
+        }
         Body::Heartbeat { commit, round, quiesce } => {
             Kind::Heartbeat(Heartbeat { commit: commit.0, round: *round, quiesce: *quiesce })
         }
@@ -201,91 +217,106 @@ fn header_of(message: &Message) -> Header {
             Kind::HeartbeatReply(HeartbeatReply { round: *round, asleep: *asleep })
         }
         Body::Commit { commit } => Kind::Commit(Commit { commit: commit.0 }),
-        Body::ReadIndex { id } => Kind::ReadIndex(ReadIndex { id: id_out(*id) }),
+        Body::ReadIndex { id } => Kind::ReadIndex(ReadIndex { id: encode_id(*id) }),
         Body::ReadIndexReply { id, index } => {
-            Kind::ReadIndexReply(ReadIndexReply { id: id_out(*id), index: index.map(|index| index.0) })
+            Kind::ReadIndexReply(ReadIndexReply { id: encode_id(*id), index: index.map(|index| index.0) })
         }
         Body::TimeoutNow => Kind::TimeoutNow(TimeoutNow {}),
         Body::InstallSnapshot { snapshot } => Kind::InstallSnapshot(InstallSnapshot {
-            last: log_id_out(snapshot.last),
+            last: encode_log_id(snapshot.last),
             membership: Some(snapshot.membership.record()),
         }),
     };
-    Header { term: message.term.0, kind: Some(body) }
+
+    Header { term: message.term.0, kind: Some(kind) }
 }
 
+/// Builds a message from its decoded header and its blocks. `len` is the length of the whole frame.
 fn message_of(header: Header, blocks: &[u8], len: usize) -> Result<Message, DecodeError> {
-    let body = match header.kind.ok_or(DecodeError::Header("unknown message kind"))? {
-        Kind::PreVote(m) => Body::PreVote { id: id_in(m.id), last: log_id_in(m.last) },
-        Kind::PreVoteReply(m) => Body::PreVoteReply { id: id_in(m.id), granted: m.granted },
+    let term = Term(header.term);
+    let kind = header.kind.ok_or(DecodeError::Header("unknown message kind"))?;
+
+    let body = match kind {
+        Kind::PreVote(m) => Body::PreVote { id: decode_id(m.id), last: decode_log_id(m.last) },
+        Kind::PreVoteReply(m) => Body::PreVoteReply { id: decode_id(m.id), granted: m.granted },
         Kind::Vote(m) => {
-            Body::Vote { last: log_id_in(m.last), commit: log_id_in(m.commit), transfer: m.transfer }
+            Body::Vote { last: decode_log_id(m.last), commit: decode_log_id(m.commit), transfer: m.transfer }
         }
-        Kind::VoteReply(m) => Body::VoteReply { granted: m.granted, commit: log_id_in(m.commit) },
+        Kind::VoteReply(m) => Body::VoteReply { granted: m.granted, commit: decode_log_id(m.commit) },
         Kind::Append(m) => {
-            let prev = log_id_in(m.prev);
-            let entries = append_in(prev, m.runs.iter(), blocks, len)?;
-            return Ok(Message {
-                term: Term(header.term),
-                body: Body::Append { prev, commit: Index(m.commit), entries },
-            });
+            let prev = decode_log_id(m.prev);
+            let entries = decode_entries(prev, m.runs.iter(), blocks, len)?;
+            let body = Body::Append { prev, commit: Index(m.commit), entries };
+            return Ok(Message { term, body });
         }
         Kind::Appended(m) => Body::Appended { up_to: Index(m.up_to) },
-        Kind::Conflict(m) => Body::Conflict { prev: Index(m.prev), hint: log_id_in(m.hint) },
+        Kind::Conflict(m) => Body::Conflict { prev: Index(m.prev), hint: decode_log_id(m.hint) },
         Kind::Heartbeat(m) => Body::Heartbeat { commit: Index(m.commit), round: m.round, quiesce: m.quiesce },
         Kind::HeartbeatReply(m) => Body::HeartbeatReply { round: m.round, asleep: m.asleep },
         Kind::Commit(m) => Body::Commit { commit: Index(m.commit) },
-        Kind::ReadIndex(m) => Body::ReadIndex { id: id_in(m.id) },
-        Kind::ReadIndexReply(m) => Body::ReadIndexReply { id: id_in(m.id), index: m.index.map(Index) },
+        Kind::ReadIndex(m) => Body::ReadIndex { id: decode_id(m.id) },
+        Kind::ReadIndexReply(m) => Body::ReadIndexReply { id: decode_id(m.id), index: m.index.map(Index) },
         Kind::TimeoutNow(TimeoutNow {}) => Body::TimeoutNow,
         Kind::InstallSnapshot(m) => {
             let membership = m.membership.ok_or(DecodeError::Header("a snapshot without its membership"))?;
             let membership = Membership::of_record(membership)?;
-            Body::InstallSnapshot { snapshot: Box::new(Snapshot { last: log_id_in(m.last), membership }) }
+            Body::InstallSnapshot { snapshot: Box::new(Snapshot { last: decode_log_id(m.last), membership }) }
         }
     };
+
+    // Only an append has blocks.
     if !blocks.is_empty() {
         return Err(DecodeError::Trailing { extra: blocks.len() });
     }
-    Ok(Message { term: Term(header.term), body })
+    Ok(Message { term, body })
 }
 
 /// Parses an append's entries, which must fill `blocks` exactly. `len` is the length of the whole frame.
-fn append_in<'a>(
+fn decode_entries<'a>(
     prev: LogId,
     runs: impl Iterator<Item = &'a RunHeader>,
     blocks: &[u8],
     len: usize,
 ) -> Result<Few<Run>, DecodeError> {
-    let (mut rest, mut first, mut entries) = (blocks, prev.index.next(), Few::new());
-    for run in runs {
-        let bytes = usize::try_from(run.bytes).unwrap_or(usize::MAX);
-        let wanted = len.saturating_sub(rest.len()).saturating_add(bytes);
-        let (block, after) = rest.split_at_checked(bytes).ok_or(DecodeError::Truncated { len, wanted })?;
+    let mut entries = Few::new();
+    let mut rest = blocks;
+    // A run's header has no index: each run starts after the previous one.
+    let mut first = prev.index.next();
+
+    for header in runs {
+        let block_len = usize::try_from(header.bytes).unwrap_or(usize::MAX);
+        let wanted = len.saturating_sub(rest.len()).saturating_add(block_len);
+        let (block, after) =
+            rest.split_at_checked(block_len).ok_or(DecodeError::Truncated { len, wanted })?;
         rest = after;
-        let run = Run::parse(Term(run.term), first, Bytes::copy_from_slice(block))?;
+
+        let run = Run::parse(Term(header.term), first, Bytes::copy_from_slice(block))?;
         first = run.last().next();
         entries.push(run);
     }
-    if rest.is_empty() { Ok(entries) } else { Err(DecodeError::Trailing { extra: rest.len() }) }
+
+    if !rest.is_empty() {
+        return Err(DecodeError::Trailing { extra: rest.len() });
+    }
+    Ok(entries)
 }
 
-fn id_out(id: RequestId) -> Option<RequestIdRecord> {
+fn encode_id(id: RequestId) -> Option<RequestIdRecord> {
     Some(RequestIdRecord { incarnation: id.incarnation.0, number: id.number })
 }
 
-fn id_in(id: Option<RequestIdRecord>) -> RequestId {
+fn decode_id(id: Option<RequestIdRecord>) -> RequestId {
     id.map_or_else(RequestId::default, |id| RequestId {
         incarnation: Incarnation(id.incarnation),
         number: id.number,
     })
 }
 
-fn log_id_out(id: LogId) -> Option<LogIdRecord> {
+fn encode_log_id(id: LogId) -> Option<LogIdRecord> {
     Some(LogIdRecord { term: id.term.0, index: id.index.0 })
 }
 
-fn log_id_in(id: Option<LogIdRecord>) -> LogId {
+fn decode_log_id(id: Option<LogIdRecord>) -> LogId {
     id.map_or(LogId::ZERO, |id| LogId::new(Term(id.term), Index(id.index)))
 }
 
