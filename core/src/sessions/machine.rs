@@ -47,12 +47,16 @@ impl<M: StateMachine> Sessions<M> {
     /// If the state machine is durable without such a checkpoint, or a limit is out of range.
     pub fn new(machine: M, limits: Limits) -> Result<Self, SessionsError> {
         limits.validate()?;
+
         let data = machine.checkpoint_data();
         let saved = data.as_ref().and_then(|data| Table::read(&mut &data[..]).ok());
+        // A durable state would be ahead of a new table, and would apply a retry again.
         if saved.is_none() {
-            Self::check_memory(&machine)?;
+            Self::check_in_memory(&machine)?;
         }
-        Ok(Self { machine, table: saved.unwrap_or_else(|| Table::new(limits)), checkpoints: data.is_some() })
+
+        let table = saved.unwrap_or_else(|| Table::new(limits));
+        Ok(Self { machine, table, checkpoints: data.is_some() })
     }
 
     /// Like [`StateMachine::apply`], but a new command reaches the state machine through `apply`.
@@ -60,6 +64,7 @@ impl<M: StateMachine> Sessions<M> {
     pub fn apply_with(&mut self, entry: &Entry, apply: impl FnOnce(&mut M, &Entry) -> Bytes) -> Reply {
         let index = entry.id.index.0;
         let Ok(command) = Command::try_from(entry.payload.clone()) else { return Reply::Malformed };
+
         match command {
             Command::Register { time } => {
                 self.table.advance(time);
@@ -73,11 +78,14 @@ impl<M: StateMachine> Sessions<M> {
             }
             Command::Apply { session, seq, acknowledged, time, command } => {
                 self.table.advance(time);
-                match self.table.find(index, session, seq, acknowledged) {
+                let lookup = self.table.find(index, session, seq, acknowledged);
+
+                match lookup {
                     Lookup::UnknownSession => Reply::UnknownSession,
                     Lookup::Stale => Reply::Stale,
                     Lookup::TooFarAhead => Reply::TooFarAhead,
                     Lookup::Full => Reply::Full,
+                    // A retry gets the first attempt's reply, and is not applied again (dissertation 6.3).
                     Lookup::Duplicate(reply) => Reply::Applied(reply),
                     Lookup::New => {
                         let entry = Entry { payload: command, ..*entry };
@@ -94,7 +102,8 @@ impl<M: StateMachine> Sessions<M> {
         }
     }
 
-    fn check_memory(machine: &M) -> Result<(), SessionsError> {
+    /// Checks that the state machine reports no durably applied entry.
+    fn check_in_memory(machine: &M) -> Result<(), SessionsError> {
         match machine.applied() {
             LogId::ZERO => Ok(()),
             applied => Err(SessionsError::Durable { applied }),
@@ -146,6 +155,7 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         if self.table.limits().idle.is_some() {
             return false;
         }
+
         match Command::try_from(entry.payload.clone()) {
             Ok(Command::Apply { command, .. }) => {
                 self.machine.is_brief(&Entry { payload: command, ..*entry })
@@ -164,9 +174,15 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
 
     fn checkpoint_data(&self) -> Option<Bytes> {
         let data = self.machine.checkpoint_data()?;
+
+        // `begin_checkpoint` puts the table first. What follows it is the caller's data.
         let mut rest = &data[..];
-        // There is no table before the first checkpoint.
-        Some(Table::read(&mut rest).map_or_else(|_| Bytes::new(), |_| data.slice_ref(rest)))
+        let table = Table::read(&mut rest);
+        match table {
+            Ok(_) => Some(data.slice_ref(rest)),
+            // There is no table before the first checkpoint.
+            Err(_) => Some(Bytes::new()),
+        }
     }
 
     fn begin_checkpoint(
@@ -174,17 +190,17 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
         at: LogId,
         data: Vec<u8>,
     ) -> Result<Option<PendingCheckpoint>, StateError> {
-        let mut all = Vec::new();
-        self.table.write(&mut all)?;
-        all.extend(data);
-        self.machine.begin_checkpoint(at, all)
+        let mut combined = Vec::new();
+        self.table.write(&mut combined)?;
+        combined.extend(data);
+        self.machine.begin_checkpoint(at, combined)
     }
 
     fn flush(&mut self) -> Result<(), StateError> {
         self.machine.flush()?;
         if !self.checkpoints {
             // Fail now: at the next start, the table's contents would already be lost.
-            Self::check_memory(&self.machine)?;
+            Self::check_in_memory(&self.machine)?;
         }
         Ok(())
     }
@@ -198,7 +214,8 @@ impl<M: StateMachine> StateMachine for Sessions<M> {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        self.machine.state_hash().map(|machine| mix(&[machine, self.table.hash()]))
+        let machine_hash = self.machine.state_hash()?;
+        Some(mix(&[machine_hash, self.table.hash()]))
     }
 
     /// Copies the table: about 200 bytes per session, plus references to its replies.

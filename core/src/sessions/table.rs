@@ -123,18 +123,22 @@ impl Limits {
     /// # Errors
     /// The first field that is out of range.
     pub fn validate(&self) -> Result<(), LimitsError> {
-        let rule = |ok: bool, field, value, rule| {
-            if ok { Ok(()) } else { Err(LimitsError { field, value, rule }) }
+        let require = |is_valid: bool, field, value, rule| {
+            if is_valid { Ok(()) } else { Err(LimitsError { field, value, rule }) }
         };
-        let (sessions, outstanding) = (self.sessions, self.outstanding);
-        let fits = (1..=MAX_SESSIONS).contains(&sessions);
-        rule(fits, "sessions", sessions.into(), "from 1 to 16,777,216")?;
-        let fits = (1..=MAX_OUTSTANDING).contains(&outstanding);
-        rule(fits, "outstanding", outstanding.into(), "from 1 to 65,536")?;
-        rule(self.reply_bytes > 0, "reply_bytes", self.reply_bytes, "at least 1")?;
-        let whole =
+
+        let in_range = (1..=MAX_SESSIONS).contains(&self.sessions);
+        require(in_range, "sessions", self.sessions.into(), "from 1 to 16,777,216")?;
+
+        let in_range = (1..=MAX_OUTSTANDING).contains(&self.outstanding);
+        require(in_range, "outstanding", self.outstanding.into(), "from 1 to 65,536")?;
+
+        require(self.reply_bytes > 0, "reply_bytes", self.reply_bytes, "at least 1")?;
+
+        // The idle time is encoded in milliseconds, with 0 for `None`.
+        let is_encodable =
             self.idle.is_none_or(|idle| idle.subsec_nanos().is_multiple_of(1_000_000) && !idle.is_zero());
-        rule(whole, "idle (ms)", self.idle_ms(), "at least 1 ms, in whole ms")
+        require(is_encodable, "idle (ms)", self.idle_ms(), "at least 1 ms, in whole ms")
     }
 
     /// Returns 0 if sessions never expire.
@@ -173,26 +177,34 @@ impl Table {
 
     /// Advances the clock to `time` and expires idle sessions.
     pub(super) fn advance(&mut self, time: u64) {
-        if self.clock == 0 && time > 0 {
-            self.begin(time);
+        let is_first_timestamp = self.clock == 0 && time > 0;
+        if is_first_timestamp {
+            self.start_clock(time);
         }
         self.clock = self.clock.max(time);
+
+        self.expire_idle();
+    }
+
+    /// Ends the sessions that have been unused for longer than [`Limits::idle`].
+    fn expire_idle(&mut self) {
         if self.limits.idle.is_none() {
             return;
         }
-        let idle = self.limits.idle_ms();
-        while let Some((_, first)) = self.by_use.first_key_value() {
-            let first = *first;
-            let seen = self.sessions.get(&first).map_or(0, |session| session.seen);
-            if self.clock.saturating_sub(seen) <= idle {
+
+        let max_idle = self.limits.idle_ms();
+        while let Some((_, &oldest)) = self.by_use.first_key_value() {
+            let seen = self.sessions.get(&oldest).map_or(0, |session| session.seen);
+            // `by_use` is in the order of `seen`, so no later session has been idle for longer.
+            if self.clock.saturating_sub(seen) <= max_idle {
                 return;
             }
-            self.end(first);
+            self.end(oldest);
         }
     }
 
     /// Handles the first timestamp in the log. Idle time counts from here.
-    fn begin(&mut self, time: u64) {
+    fn start_clock(&mut self, time: u64) {
         self.clock = time;
         for (id, session) in &mut self.sessions {
             self.sum = self.sum.wrapping_sub(session_hash(*id, session));
@@ -208,7 +220,8 @@ impl Table {
         self.sum = self.sum.wrapping_add(session_hash(id, &session));
         self.sessions.insert(id, session);
         self.by_use.insert(index, id);
-        self.shrink();
+
+        self.evict_excess();
         id
     }
 
@@ -216,37 +229,29 @@ impl Table {
     /// replies.
     pub(super) fn find(&mut self, index: u64, id: SessionId, seq: u64, acknowledged: u64) -> Lookup {
         let Some(session) = self.sessions.get_mut(&id) else { return Lookup::UnknownSession };
+
+        // The session's hash covers the fields that change here, so take it out of the sum until they have.
         self.sum = self.sum.wrapping_sub(session_hash(id, session));
         self.by_use.remove(&session.used);
         self.by_use.insert(index, id);
         session.used = index;
         session.seen = self.clock;
+
+        // The client will not ask again for a reply that it has acknowledged (dissertation 6.3).
         if acknowledged > session.acknowledged {
             session.acknowledged = acknowledged;
-            while let Some(first) = session.replies.first_entry().filter(|first| *first.key() <= acknowledged)
-            {
-                let (seq, reply) = first.remove_entry();
+            while let Some(oldest) = session.replies.first_entry() {
+                if *oldest.key() > acknowledged {
+                    break;
+                }
+                let (seq, reply) = oldest.remove_entry();
                 session.bytes = session.bytes.saturating_sub(reply.len() as u64);
                 self.sum = self.sum.wrapping_sub(reply_hash(id, seq, &reply));
             }
         }
         self.sum = self.sum.wrapping_add(session_hash(id, session));
-        if seq <= session.acknowledged {
-            return Lookup::Stale;
-        }
-        if let Some(reply) = session.replies.get(&seq) {
-            return Lookup::Duplicate(reply.clone());
-        }
-        let ahead = seq.saturating_sub(session.acknowledged);
-        if ahead > u64::from(self.limits.outstanding) {
-            return Lookup::TooFarAhead;
-        }
-        // Always accept the oldest unacknowledged command. The client acknowledges in order, so it would
-        // otherwise be stuck.
-        if session.bytes >= self.limits.reply_bytes && ahead > 1 {
-            return Lookup::Full;
-        }
-        Lookup::New
+
+        session.classify(seq, &self.limits)
     }
 
     /// Caches the reply to a newly applied command.
@@ -261,6 +266,7 @@ impl Table {
     pub(super) fn end(&mut self, id: SessionId) {
         let Some(session) = self.sessions.remove(&id) else { return };
         self.by_use.remove(&session.used);
+
         self.sum = self.sum.wrapping_sub(session_hash(id, &session));
         for (seq, reply) in &session.replies {
             self.sum = self.sum.wrapping_sub(reply_hash(id, *seq, reply));
@@ -270,17 +276,19 @@ impl Table {
     /// Replaces the limits and enforces them.
     pub(super) fn configure(&mut self, limits: Limits) {
         self.limits = limits;
-        self.shrink();
-        self.advance(0);
+        self.evict_excess();
+        self.expire_idle();
     }
 
-    fn shrink(&mut self) {
+    /// Ends the least recently used sessions, until at most [`Limits::sessions`] remain.
+    fn evict_excess(&mut self) {
         while self.sessions.len() > self.limits.sessions as usize {
-            let Some((_, first)) = self.by_use.first_key_value() else { return };
-            self.end(*first);
+            let Some((_, &oldest)) = self.by_use.first_key_value() else { return };
+            self.end(oldest);
         }
     }
 
+    /// Writes the limits and the clock, and then each session followed by its cached replies.
     pub(super) fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
         let mut head = BytesMut::new();
         head.put_slice(MAGIC);
@@ -289,6 +297,7 @@ impl Table {
         head.put_u64_le(self.clock);
         head.put_u32_le(self.sessions.len() as u32);
         out.put(&head)?;
+
         for (id, session) in &self.sessions {
             let Session { used, seen, acknowledged, replies, bytes: _ } = session;
             head.clear();
@@ -297,6 +306,7 @@ impl Table {
             }
             head.put_u32_le(replies.len() as u32);
             out.put(&head)?;
+
             for (seq, reply) in replies {
                 head.clear();
                 head.put_u64_le(*seq);
@@ -311,21 +321,28 @@ impl Table {
     /// Reads what [`Table::write`] wrote, and leaves `from` positioned after it.
     pub(super) fn read(from: &mut dyn Source) -> Result<Self, StateError> {
         let mut from = Reader(from);
-        if from.array::<4>()? != *MAGIC {
+        let magic = from.array::<4>()?;
+        if magic != *MAGIC {
             return Err(SnapshotError::Foreign.into());
         }
-        match from.array()? {
-            [VERSION] => {}
-            [other] => return Err(SnapshotError::Version(other).into()),
+        let [version] = from.array()?;
+        if version != VERSION {
+            return Err(SnapshotError::Version(version).into());
         }
-        let (sessions, outstanding) = (from.u32()?, from.u32()?);
-        let (reply_bytes, idle) = (from.u64()?, from.u64()?);
-        let idle = (idle > 0).then(|| Duration::from_millis(idle));
+
+        let sessions = from.u32()?;
+        let outstanding = from.u32()?;
+        let reply_bytes = from.u64()?;
+        let idle_ms = from.u64()?;
+        let idle = (idle_ms > 0).then(|| Duration::from_millis(idle_ms));
         let limits = Limits { sessions, outstanding, reply_bytes, idle };
         limits.validate()?;
-        let mut table = Self { clock: from.u64()?, ..Self::new(limits) };
+
+        let clock = from.u64()?;
         let count = from.u32()?;
         check(count <= sessions, "more sessions than the limit")?;
+
+        let mut table = Self { clock, ..Self::new(limits) };
         for _ in 0..count {
             table.read_session(&mut from)?;
         }
@@ -334,26 +351,62 @@ impl Table {
 
     fn read_session(&mut self, from: &mut Reader<'_>) -> Result<(), StateError> {
         let id = SessionId(from.u64()?);
-        let mut session =
-            Session { used: from.u64()?, seen: from.u64()?, acknowledged: from.u64()?, ..Session::default() };
+        let used = from.u64()?;
+        let seen = from.u64()?;
+        let acknowledged = from.u64()?;
+        let mut session = Session { used, seen, acknowledged, ..Session::default() };
+
         let in_order = self.sessions.last_key_value().is_none_or(|(last, _)| *last < id);
         check(in_order, "sessions out of order")?;
-        check(session.used >= id.0 && session.seen <= self.clock, "a session used before it was registered")?;
-        check(self.by_use.insert(session.used, id).is_none(), "two sessions used by one entry")?;
-        let replies = from.u32()?;
-        check(replies <= MAX_OUTSTANDING, "more replies than the limit")?;
-        for _ in 0..replies {
-            let (seq, len) = (from.u64()?, from.u32()?);
-            let last = session.replies.last_key_value().map_or(session.acknowledged, |(last, _)| *last);
-            check(seq > last, "replies out of order")?;
+        // A session's id is the index of its first use, and the clock never goes back.
+        let is_possible_use = used >= id.0 && seen <= self.clock;
+        check(is_possible_use, "a session used before it was registered")?;
+        let displaced = self.by_use.insert(used, id);
+        check(displaced.is_none(), "two sessions used by one entry")?;
+
+        let count = from.u32()?;
+        check(count <= MAX_OUTSTANDING, "more replies than the limit")?;
+        for _ in 0..count {
+            let seq = from.u64()?;
+            let len = from.u32()?;
+            let prev_seq = session.replies.last_key_value().map_or(acknowledged, |(last, _)| *last);
+            check(seq > prev_seq, "replies out of order")?;
+
             let reply = from.bytes(len)?;
             self.sum = self.sum.wrapping_add(reply_hash(id, seq, &reply));
             session.bytes = session.bytes.saturating_add(len.into());
             session.replies.insert(seq, reply);
         }
+
         self.sum = self.sum.wrapping_add(session_hash(id, &session));
         self.sessions.insert(id, session);
         Ok(())
+    }
+}
+
+impl Session {
+    /// Decides what to do with this session's command `seq`.
+    fn classify(&self, seq: u64, limits: &Limits) -> Lookup {
+        if seq <= self.acknowledged {
+            return Lookup::Stale;
+        }
+        if let Some(reply) = self.replies.get(&seq) {
+            return Lookup::Duplicate(reply.clone());
+        }
+
+        let ahead = seq.saturating_sub(self.acknowledged);
+        if ahead > u64::from(limits.outstanding) {
+            return Lookup::TooFarAhead;
+        }
+
+        // Always accept the oldest unacknowledged command. The client acknowledges in order, so it would
+        // otherwise be stuck.
+        let is_oldest = ahead == 1;
+        let is_full = self.bytes >= limits.reply_bytes;
+        if is_full && !is_oldest {
+            return Lookup::Full;
+        }
+        Lookup::New
     }
 }
 
@@ -364,6 +417,7 @@ fn check(ok: bool, why: &'static str) -> Result<(), SnapshotError> {
 struct Reader<'a>(&'a mut dyn Source);
 
 impl Reader<'_> {
+    /// Fills all of `out`, or fails if the source ends first.
     fn fill(&mut self, out: &mut [u8]) -> Result<(), StateError> {
         let mut at = 0;
         while let Some(rest) = out.get_mut(at..).filter(|rest| !rest.is_empty()) {
@@ -392,6 +446,7 @@ impl Reader<'_> {
     /// Allocates in steps, so that a corrupt length cannot exhaust memory.
     fn bytes(&mut self, len: u32) -> Result<Bytes, StateError> {
         const STEP: usize = 64 << 10;
+
         let len = len as usize;
         let mut bytes = Vec::with_capacity(len.min(STEP));
         while bytes.len() < len {
@@ -410,9 +465,12 @@ fn session_hash(id: SessionId, session: &Session) -> u64 {
 fn reply_hash(id: SessionId, seq: u64, reply: &[u8]) -> u64 {
     let (chunks, rest) = reply.as_chunks::<8>();
     let mut last = [0; 8];
-    last.iter_mut().zip(rest).for_each(|(to, byte)| *to = *byte);
-    let text = chunks.iter().fold(0, |hash, chunk| step(hash, u64::from_le_bytes(*chunk)));
-    mix(&[2, id.0, seq, reply.len() as u64, text, u64::from_le_bytes(last)])
+    for (to, from) in last.iter_mut().zip(rest) {
+        *to = *from;
+    }
+
+    let chunks_hash = chunks.iter().fold(0, |hash, chunk| step(hash, u64::from_le_bytes(*chunk)));
+    mix(&[2, id.0, seq, reply.len() as u64, chunks_hash, u64::from_le_bytes(last)])
 }
 
 /// Hashes a sequence of numbers. The result is stable across platforms and releases.

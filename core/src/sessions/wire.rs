@@ -19,6 +19,27 @@ const VERSION: u8 = 1;
 /// The bytes before an inner command: version, kind, session, seq, acknowledged and time.
 const APPLY_HEADER: usize = 2 + 4 * 8;
 
+/// The kind byte of a [`Command`].
+mod command_kind {
+    pub(super) const REGISTER: u8 = 0;
+    pub(super) const EXPIRE: u8 = 1;
+    pub(super) const APPLY: u8 = 2;
+    pub(super) const CONFIGURE: u8 = 3;
+}
+
+/// The kind byte of a [`Reply`].
+mod reply_kind {
+    pub(super) const APPLIED: u8 = 0;
+    pub(super) const REGISTERED: u8 = 1;
+    pub(super) const EXPIRED: u8 = 2;
+    pub(super) const UNKNOWN_SESSION: u8 = 3;
+    pub(super) const STALE: u8 = 4;
+    pub(super) const TOO_FAR_AHEAD: u8 = 5;
+    pub(super) const FULL: u8 = 6;
+    pub(super) const CONFIGURED: u8 = 7;
+    pub(super) const MALFORMED: u8 = 8;
+}
+
 /// Identifies a session. It is the index of the entry that registered the session, so it is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SessionId(pub u64);
@@ -123,29 +144,31 @@ impl From<Command> for Bytes {
     fn from(command: Command) -> Self {
         let mut out = BytesMut::with_capacity(APPLY_HEADER);
         out.put_u8(VERSION);
+
         match command {
             Command::Register { time } => {
-                out.put_u8(0);
+                out.put_u8(command_kind::REGISTER);
                 out.put_u64_le(time);
             }
             Command::Expire { session, time } => {
-                out.put_u8(1);
+                out.put_u8(command_kind::EXPIRE);
                 out.put_u64_le(session.0);
                 out.put_u64_le(time);
             }
             Command::Apply { session, seq, acknowledged, time, command } => {
                 out.reserve(APPLY_HEADER.saturating_add(command.len()));
-                out.put_u8(2);
+                out.put_u8(command_kind::APPLY);
                 for number in [session.0, seq, acknowledged, time] {
                     out.put_u64_le(number);
                 }
                 out.put_slice(&command);
             }
             Command::Configure(limits) => {
-                out.put_u8(3);
+                out.put_u8(command_kind::CONFIGURE);
                 limits.put(&mut out);
             }
         }
+
         out.freeze()
     }
 }
@@ -155,37 +178,30 @@ impl TryFrom<Bytes> for Command {
 
     /// The inner command points into `bytes`.
     fn try_from(mut bytes: Bytes) -> Result<Self, WireError> {
-        let command = match take_head(&mut bytes)? {
-            0 => Self::Register { time: take_u64(&mut bytes)? },
-            1 => Self::Expire { session: SessionId(take_u64(&mut bytes)?), time: take_u64(&mut bytes)? },
-            2 => {
-                return Ok(Self::Apply {
-                    session: SessionId(take_u64(&mut bytes)?),
-                    seq: take_u64(&mut bytes)?,
-                    acknowledged: take_u64(&mut bytes)?,
-                    time: take_u64(&mut bytes)?,
-                    command: bytes,
-                });
+        let kind = take_kind(&mut bytes)?;
+        let command = match kind {
+            command_kind::REGISTER => Self::Register { time: take_u64(&mut bytes)? },
+            command_kind::EXPIRE => {
+                let session = SessionId(take_u64(&mut bytes)?);
+                let time = take_u64(&mut bytes)?;
+                Self::Expire { session, time }
             }
-            3 => {
-                let limits = Limits {
-                    sessions: take_u32(&mut bytes)?,
-                    outstanding: take_u32(&mut bytes)?,
-                    reply_bytes: take_u64(&mut bytes)?,
-                    idle: match take_u64(&mut bytes)? {
-                        0 => None,
-                        ms => Some(Duration::from_millis(ms)),
-                    },
-                };
-                limits.validate()?;
-                Self::Configure(limits)
+            command_kind::APPLY => {
+                let session = SessionId(take_u64(&mut bytes)?);
+                let seq = take_u64(&mut bytes)?;
+                let acknowledged = take_u64(&mut bytes)?;
+                let time = take_u64(&mut bytes)?;
+                // The inner command is all that remains, so no bytes can trail it.
+                return Ok(Self::Apply { session, seq, acknowledged, time, command: bytes });
             }
+            command_kind::CONFIGURE => Self::Configure(take_limits(&mut bytes)?),
             found => {
                 let known = "0 (register), 1 (expire), 2 (apply), 3 (configure)";
                 return Err(WireError::Kind { found, known });
             }
         };
-        end(&bytes)?;
+
+        check_end(&bytes)?;
         Ok(command)
     }
 }
@@ -195,24 +211,24 @@ impl From<Reply> for Bytes {
         match reply {
             Reply::Applied(inner) => {
                 let mut out = BytesMut::with_capacity(inner.len().saturating_add(2));
-                out.put_slice(&[VERSION, 0]);
+                out.put_slice(&[VERSION, reply_kind::APPLIED]);
                 out.put_slice(&inner);
                 out.freeze()
             }
             Reply::Registered { session, outstanding } => {
                 let mut out = BytesMut::with_capacity(2 + 8 + 4);
-                out.put_slice(&[VERSION, 1]);
+                out.put_slice(&[VERSION, reply_kind::REGISTERED]);
                 out.put_u64_le(session.0);
                 out.put_u32_le(outstanding);
                 out.freeze()
             }
-            Reply::Expired => Self::from_static(&[VERSION, 2]),
-            Reply::UnknownSession => Self::from_static(&[VERSION, 3]),
-            Reply::Stale => Self::from_static(&[VERSION, 4]),
-            Reply::TooFarAhead => Self::from_static(&[VERSION, 5]),
-            Reply::Full => Self::from_static(&[VERSION, 6]),
-            Reply::Configured => Self::from_static(&[VERSION, 7]),
-            Reply::Malformed => Self::from_static(&[VERSION, 8]),
+            Reply::Expired => Self::from_static(&[VERSION, reply_kind::EXPIRED]),
+            Reply::UnknownSession => Self::from_static(&[VERSION, reply_kind::UNKNOWN_SESSION]),
+            Reply::Stale => Self::from_static(&[VERSION, reply_kind::STALE]),
+            Reply::TooFarAhead => Self::from_static(&[VERSION, reply_kind::TOO_FAR_AHEAD]),
+            Reply::Full => Self::from_static(&[VERSION, reply_kind::FULL]),
+            Reply::Configured => Self::from_static(&[VERSION, reply_kind::CONFIGURED]),
+            Reply::Malformed => Self::from_static(&[VERSION, reply_kind::MALFORMED]),
         }
     }
 }
@@ -221,27 +237,31 @@ impl TryFrom<Bytes> for Reply {
     type Error = WireError;
 
     fn try_from(mut bytes: Bytes) -> Result<Self, WireError> {
-        let reply = match take_head(&mut bytes)? {
-            0 => return Ok(Self::Applied(bytes)),
-            1 => Self::Registered {
-                session: SessionId(take_u64(&mut bytes)?),
-                outstanding: take_u32(&mut bytes)?,
-            },
-            2 => Self::Expired,
-            3 => Self::UnknownSession,
-            4 => Self::Stale,
-            5 => Self::TooFarAhead,
-            6 => Self::Full,
-            7 => Self::Configured,
-            8 => Self::Malformed,
+        let kind = take_kind(&mut bytes)?;
+        let reply = match kind {
+            reply_kind::APPLIED => return Ok(Self::Applied(bytes)),
+            reply_kind::REGISTERED => {
+                let session = SessionId(take_u64(&mut bytes)?);
+                let outstanding = take_u32(&mut bytes)?;
+                Self::Registered { session, outstanding }
+            }
+            reply_kind::EXPIRED => Self::Expired,
+            reply_kind::UNKNOWN_SESSION => Self::UnknownSession,
+            reply_kind::STALE => Self::Stale,
+            reply_kind::TOO_FAR_AHEAD => Self::TooFarAhead,
+            reply_kind::FULL => Self::Full,
+            reply_kind::CONFIGURED => Self::Configured,
+            reply_kind::MALFORMED => Self::Malformed,
             found => return Err(WireError::Kind { found, known: "0 to 8" }),
         };
-        end(&bytes)?;
+
+        check_end(&bytes)?;
         Ok(reply)
     }
 }
 
-fn take_head(bytes: &mut Bytes) -> Result<u8, WireError> {
+/// Consumes the version and the kind, and returns the kind.
+fn take_kind(bytes: &mut Bytes) -> Result<u8, WireError> {
     match bytes.as_ref() {
         [VERSION, kind, ..] => {
             let kind = *kind;
@@ -253,6 +273,18 @@ fn take_head(bytes: &mut Bytes) -> Result<u8, WireError> {
     }
 }
 
+fn take_limits(bytes: &mut Bytes) -> Result<Limits, WireError> {
+    let sessions = take_u32(bytes)?;
+    let outstanding = take_u32(bytes)?;
+    let reply_bytes = take_u64(bytes)?;
+    let idle_ms = take_u64(bytes)?;
+    let idle = (idle_ms > 0).then(|| Duration::from_millis(idle_ms));
+
+    let limits = Limits { sessions, outstanding, reply_bytes, idle };
+    limits.validate()?;
+    Ok(limits)
+}
+
 fn take_u64(bytes: &mut Bytes) -> Result<u64, WireError> {
     bytes.try_get_u64_le().map_err(|_| WireError::Short)
 }
@@ -261,7 +293,7 @@ fn take_u32(bytes: &mut Bytes) -> Result<u32, WireError> {
     bytes.try_get_u32_le().map_err(|_| WireError::Short)
 }
 
-fn end(bytes: &Bytes) -> Result<(), WireError> {
+fn check_end(bytes: &Bytes) -> Result<(), WireError> {
     if bytes.is_empty() { Ok(()) } else { Err(WireError::Long(bytes.len())) }
 }
 
