@@ -181,10 +181,13 @@ impl Receipt {
     /// # Errors
     /// Returns both receipts if `next` does not directly follow this one.
     pub fn merge(self, next: Self) -> Result<Self, (Self, Self)> {
-        let follows = self.group == next.group
-            && self.incarnation == next.incarnation
-            && self.last.next() == next.first;
-        if follows { Ok(Self { last: next.last, ..self }) } else { Err((self, next)) }
+        // Sequence numbers are consecutive only within one incarnation of one group.
+        let is_same_writer = self.group == next.group && self.incarnation == next.incarnation;
+        let follows = is_same_writer && self.last.next() == next.first;
+        if !follows {
+            return Err((self, next));
+        }
+        Ok(Self { last: next.last, ..self })
     }
 }
 

@@ -208,7 +208,7 @@ pub enum Loaded {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub enum Rejected {
     /// Only the leader accepts this request.
-    #[error("not the leader{}", Hint(*.leader))]
+    #[error("not the leader{}", LeaderHint(*.leader))]
     NotLeader {
         /// The leader of the current term, if known.
         leader: Option<NodeId>,
@@ -344,10 +344,14 @@ impl core::fmt::Display for Resource {
     }
 }
 
-struct Hint(Option<NodeId>);
+/// Displays the end of [`Rejected::NotLeader`]'s message: the node to try, if one is known.
+struct LeaderHint(Option<NodeId>);
 
-impl core::fmt::Display for Hint {
+impl core::fmt::Display for LeaderHint {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        self.0.map_or(Ok(()), |leader| write!(f, "; try node {leader}"))
+        match self.0 {
+            Some(leader) => write!(f, "; try node {leader}"),
+            None => Ok(()),
+        }
     }
 }

@@ -220,10 +220,12 @@ impl Sink for Vec<u8> {
 impl Source for &[u8] {
     fn read(&mut self, out: &mut [u8]) -> Result<usize, StateError> {
         let len = out.len().min(self.len());
-        if let (Some((head, rest)), Some(out)) = (self.split_at_checked(len), out.get_mut(..len)) {
-            out.copy_from_slice(head);
-            *self = rest;
-        }
+
+        // `len` is within both slices, so neither fallback is used.
+        let (head, rest) = self.split_at_checked(len).unwrap_or_default();
+        let out = out.get_mut(..len).unwrap_or_default();
+        out.copy_from_slice(head);
+        *self = rest;
         Ok(len)
     }
 }

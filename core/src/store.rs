@@ -40,7 +40,10 @@ pub trait Store: Send + 'static {
     /// # Errors
     /// The first error, as for [`Store::create`]. Earlier groups may have been created; later ones have not.
     fn create_many(&mut self, groups: &[(GroupId, Membership)]) -> Result<(), Self::Error> {
-        groups.iter().try_for_each(|(group, membership)| self.create(*group, membership))
+        for (group, membership) in groups {
+            self.create(*group, membership)?;
+        }
+        Ok(())
     }
 
     /// Removes a group's log, votes and snapshots, staged or published, atomically and durably. Their space
@@ -86,7 +89,12 @@ pub trait Store: Send + 'static {
     /// The first error, as for [`Store::recover`]. No group counts as recovered then, although each may have
     /// used up an incarnation.
     fn recover_many(&mut self, groups: &[GroupId]) -> Result<Vec<Recovered>, Self::Error> {
-        groups.iter().map(|group| self.recover(*group)).collect()
+        let mut states = Vec::new();
+        for group in groups {
+            let recovered = self.recover(*group)?;
+            states.push(recovered);
+        }
+        Ok(states)
     }
 
     /// Makes `writes` durable, in order and each atomically, in one transaction if possible. They may belong

@@ -150,9 +150,11 @@ impl<T: core::hash::Hash> core::hash::Hash for Few<T> {
 impl<T> From<Vec<T>> for Few<T> {
     fn from(mut items: Vec<T>) -> Self {
         if items.len() > 1 {
-            Self(Repr::Many(Spilled::new(items)))
-        } else {
-            items.pop().map_or_else(Self::new, Self::one)
+            return Self(Repr::Many(Spilled::new(items)));
+        }
+        match items.pop() {
+            Some(item) => Self::one(item),
+            None => Self::new(),
         }
     }
 }

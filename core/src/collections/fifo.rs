@@ -71,7 +71,7 @@ impl<T: Copy + 'static> Fifo<T> {
     }
 
     pub(crate) fn pop_last(&mut self) -> Option<T> {
-        self.rest.pop_back().or_else(|| self.first.take())
+        if self.rest.is_empty() { self.first.take() } else { self.rest.pop_back() }
     }
 
     pub(crate) fn clear(&mut self) {

@@ -99,7 +99,10 @@ impl<T: serde::Serialize> serde::Serialize for Queue<T> {
 impl<'de, T: serde::Deserialize<'de>> serde::Deserialize<'de> for Queue<T> {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let queue = VecDeque::deserialize(deserializer)?;
-        Ok(Self((!queue.is_empty()).then(|| Box::new(queue))))
+        if queue.is_empty() {
+            return Ok(Self::new());
+        }
+        Ok(Self(Some(Box::new(queue))))
     }
 }
 

@@ -19,7 +19,7 @@ pub(crate) struct Ring<T> {
 }
 
 /// The initial number of slots.
-const FIRST: usize = 2;
+const INITIAL_SLOTS: usize = 2;
 
 impl<T> Ring<T> {
     pub(crate) const fn new() -> Self {
@@ -48,6 +48,7 @@ impl<T> Ring<T> {
     #[inline(always)]
     pub(crate) fn put(&mut self, item: T) {
         debug_assert!(self.len() < self.slots.len(), "`reserve` must precede `put`");
+
         let at = self.tail & self.mask();
         match self.slots.get_mut(at) {
             // The slot always exists and is empty, so `forget` leaks nothing and avoids drop code.
@@ -65,6 +66,7 @@ impl<T> Ring<T> {
             }
             return None;
         }
+
         let at = self.head & self.mask();
         self.head = self.head.wrapping_add(1);
         match self.slots.get_mut(at) {
@@ -88,6 +90,7 @@ impl<T> Ring<T> {
         self.idle
     }
 
+    /// Maps a count to its slot with `&`, which works because the number of slots is a power of two.
     const fn mask(&self) -> usize {
         self.slots.len().wrapping_sub(1)
     }
@@ -97,12 +100,15 @@ impl<T> Ring<T> {
         let len = self.slots.len();
         if len == 0 {
             // Keep this small, because an idle ring allocates again for every heartbeat.
-            self.slots = Vec::from([const { None }; FIRST]);
+            self.slots = Vec::from([const { None }; INITIAL_SLOTS]);
             return;
         }
+
+        // The ring is full. Move the oldest item to the front, so that the new slots follow the newest.
         let oldest = self.head & self.mask();
         self.slots.rotate_left(oldest);
-        (self.head, self.tail) = (0, len);
+        self.head = 0;
+        self.tail = len;
         self.slots.resize_with(len.saturating_mul(2), || None);
     }
 }
@@ -112,9 +118,11 @@ impl<T> Ring<T> {
 impl<T: serde::Serialize> serde::Serialize for Ring<T> {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         use serde::ser::SerializeSeq as _;
+
         let mut seq = serializer.serialize_seq(Some(self.len()))?;
         for n in 0..self.len() {
-            if let Some(Some(item)) = self.slots.get(self.head.wrapping_add(n) & self.mask()) {
+            let at = self.head.wrapping_add(n) & self.mask();
+            if let Some(Some(item)) = self.slots.get(at) {
                 seq.serialize_element(item)?;
             }
         }

@@ -62,12 +62,14 @@ impl<'de> Deserialize<'de> for Block {
         if deserializer.is_human_readable() {
             return Bytes::deserialize(deserializer).map(Self);
         }
-        match Form::deserialize(deserializer)? {
-            Form::Plain(block) => Ok(Self(block)),
-            Form::LeftOut(entries) => fill(&entries)
-                .map(Self)
-                .ok_or_else(|| D::Error::custom("a block exceeds the maximum frame size")),
-        }
+
+        let block = match Form::deserialize(deserializer)? {
+            Form::Plain(block) => block,
+            Form::LeftOut(entries) => {
+                fill(&entries).ok_or_else(|| D::Error::custom("a block exceeds the maximum frame size"))?
+            }
+        };
+        Ok(Self(block))
     }
 }
 
@@ -76,21 +78,24 @@ pub(super) struct LeftOut<'a>(pub(super) &'a [u8]);
 
 impl Serialize for LeftOut<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let entries = || EntryRefs::of_block(self.0);
-        let mut left = serializer.serialize_seq(Some(entries().count()))?;
-        for entry in entries() {
+        let count = EntryRefs::of_block(self.0).count();
+        let mut seq = serializer.serialize_seq(Some(count))?;
+
+        for entry in EntryRefs::of_block(self.0) {
             let len = u32::try_from(entry.payload.len()).unwrap_or(u32::MAX);
-            left.serialize_element(&match entry.kind {
+            let element = match entry.kind {
                 EntryKind::Noop => LeftRef::Noop(len),
                 EntryKind::Command => LeftRef::Command(len),
                 EntryKind::Membership => LeftRef::Membership(entry.payload),
-            })?;
+            };
+            seq.serialize_element(&element)?;
         }
-        left.end()
+        seq.end()
     }
 }
 
-/// Rebuilds a block of the same shape and length, with zeros for the omitted payloads.
+/// Rebuilds a block of the same shape and length, with zeros for the omitted payloads. Returns `None` if
+/// the recorded lengths exceed [`MAX_FRAME`].
 fn fill(entries: &[Left]) -> Option<Bytes> {
     let mut block = Vec::new();
     for entry in entries {
@@ -102,12 +107,12 @@ fn fill(entries: &[Left]) -> Option<Bytes> {
         if block.len().saturating_add(len) > MAX_FRAME {
             return None;
         }
-        let end = block.len().saturating_add(crate::ENTRY_HEADER).saturating_add(len);
+
         match entry {
             Left::Membership(payload) => put_entry(&mut block, kind, payload),
             Left::Noop(_) | Left::Command(_) => {
                 put_header(&mut block, kind, len);
-                block.resize(end, 0);
+                block.resize(block.len().saturating_add(len), 0);
             }
         }
     }

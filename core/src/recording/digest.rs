@@ -85,9 +85,13 @@ impl Digest {
 
     #[inline]
     const fn word(&mut self, word: u64) {
-        let (a, b) = (self.0.rotate_left(23) ^ word ^ 0xA076_1D64_78BD_642F, 0xE703_7ED1_A0B4_28DB_u64);
-        let product = (a as u128).wrapping_mul(b as u128);
-        self.0 = (product as u64) ^ ((product >> 64) as u64) ^ word;
+        const MULTIPLIER: u128 = 0xE703_7ED1_A0B4_28DB;
+
+        let mixed = self.0.rotate_left(23) ^ word ^ 0xA076_1D64_78BD_642F;
+        let product = (mixed as u128).wrapping_mul(MULTIPLIER);
+        let low = product as u64;
+        let high = (product >> 64) as u64;
+        self.0 = low ^ high ^ word;
     }
 }
 
@@ -102,6 +106,8 @@ impl Hasher for Digest {
         for word in words {
             self.word(u64::from_le_bytes(*word));
         }
+
+        // The last word is padded with zeros. Mixing in the length distinguishes the padding from data.
         let mut last = [0; 8];
         for (to, from) in last.iter_mut().zip(rest) {
             *to = *from;

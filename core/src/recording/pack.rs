@@ -59,7 +59,8 @@ impl Packer<'_> {
     }
 
     fn len(&mut self, len: Option<usize>) -> Result<(), Unsized> {
-        self.varint(len.ok_or(Unsized)? as u64);
+        let len = len.ok_or(Unsized)?;
+        self.varint(len as u64);
         Ok(())
     }
 }
@@ -180,6 +181,7 @@ impl ser::Serializer for &mut Packer<'_> {
             self.in_block = false;
             return LeftOut(v).serialize(self);
         }
+
         self.varint(v.len() as u64);
         self.out.extend_from_slice(v);
         Ok(())
@@ -226,8 +228,12 @@ impl ser::Serializer for &mut Packer<'_> {
         _: &'static str,
         value: &T,
     ) -> Result<(), Unsized> {
+        // A block always presents itself as the variant `Plain`. To omit its payloads, write the variant
+        // `LeftOut` instead, and let `serialize_bytes` convert the contents.
         self.in_block = name == BLOCK && self.payloads == Payloads::LeftOut;
-        self.varint(if self.in_block { LEFT_OUT.into() } else { index.into() });
+        let index = if self.in_block { LEFT_OUT } else { index };
+
+        self.varint(index.into());
         value.serialize(self)
     }
 

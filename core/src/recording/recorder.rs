@@ -18,6 +18,7 @@ pub struct Recorded {
     polls: Polls,
     /// The notes since the last chunk.
     notes: Vec<u8>,
+    /// Whether `take_bytes` has already returned the start of the file: the magic and the version.
     has_chunks: bool,
 }
 
@@ -33,18 +34,23 @@ impl Recorded {
         unix_us: u64,
         payloads: Payloads,
     ) -> Result<Self, StartError> {
-        let (release, incarnation) = (env!("CARGO_PKG_VERSION").into(), recovered.incarnation);
-        let (node, group) = (config.id, config.group);
-        let head = Head { release, node, group, incarnation, segment: 0, steps: 0, unix_us, now, payloads };
-        let mut notes = Vec::new();
-        pack(&NoteRef::Begin(&head, Origin::Start(&config, &recovered)), Payloads::LeftOut, &mut notes);
-        Ok(Self {
-            raft: Raft::new(config, recovered, now)?,
+        let head = Head {
+            release: env!("CARGO_PKG_VERSION").into(),
+            node: config.id,
+            group: config.group,
+            incarnation: recovered.incarnation,
+            segment: 0,
+            steps: 0,
+            unix_us,
+            now,
             payloads,
-            polls: Polls::default(),
-            notes,
-            has_chunks: false,
-        })
+        };
+        let begin = NoteRef::Begin(&head, Origin::Start(&config, &recovered));
+        let mut notes = Vec::new();
+        pack(&begin, Payloads::LeftOut, &mut notes);
+
+        let raft = Raft::new(config, recovered, now)?;
+        Ok(Self { raft, payloads, polls: Polls::default(), notes, has_chunks: false })
     }
 
     /// Like [`Raft::step`].
@@ -70,12 +76,18 @@ impl Recorded {
     /// recording may end after any call.
     pub fn take_bytes(&mut self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        if !mem::replace(&mut self.has_chunks, true) {
-            bytes.extend(MAGIC.into_iter().chain(VERSION.to_le_bytes()));
+        if !self.has_chunks {
+            self.has_chunks = true;
+            bytes.extend_from_slice(&MAGIC);
+            bytes.extend_from_slice(&VERSION.to_le_bytes());
         }
+
+        // The pending notes become one chunk.
         if !self.notes.is_empty() {
             let length = u32::try_from(self.notes.len()).unwrap_or(u32::MAX);
-            bytes.extend([length, crc32c(&self.notes)].map(u32::to_le_bytes).as_flattened());
+            let checksum = crc32c(&self.notes);
+            bytes.extend_from_slice(&length.to_le_bytes());
+            bytes.extend_from_slice(&checksum.to_le_bytes());
             bytes.append(&mut self.notes);
         }
         bytes
@@ -121,26 +133,49 @@ impl Polls {
     #[inline]
     pub fn before_step(&mut self) -> Option<Polled> {
         self.is_dirty = true;
-        (self.count > 0).then(|| self.note(true))
+        if self.count == 0 {
+            return None;
+        }
+        Some(self.take_note(true))
     }
 
     /// Returns the note for a poll that has emptied the queue. Polling an empty queue again changes nothing.
     #[inline]
     pub fn polled(&mut self, action: Option<&Action>) -> Option<Polled> {
-        let Some(action) = action else { return mem::take(&mut self.is_dirty).then(|| self.note(false)) };
+        let Some(action) = action else {
+            if !self.is_dirty {
+                return None;
+            }
+            self.is_dirty = false;
+            let note = self.take_note(false);
+            return Some(note);
+        };
+
         self.is_dirty = true;
         self.count = self.count.saturating_add(1);
         self.digest.action(action);
         None
     }
 
-    fn note(&mut self, more: bool) -> Polled {
-        Polled { count: mem::take(&mut self.count), more, digest: self.digest.value().to_le_bytes() }
+    /// Returns a note that counts the actions since the last one, and resets the count.
+    fn take_note(&mut self, more: bool) -> Polled {
+        let count = mem::take(&mut self.count);
+        Polled { count, more, digest: self.digest.value().to_le_bytes() }
     }
 }
 
 /// CRC-32C, a bit at a time. The crate that computes it faster needs the standard library.
 fn crc32c(bytes: &[u8]) -> u32 {
-    let shift = |crc: u32, _| (crc >> 1) ^ if crc & 1 == 1 { 0x82f6_3b78 } else { 0 };
-    !bytes.iter().fold(!0, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), shift))
+    /// The Castagnoli polynomial, with its bits reversed.
+    const POLYNOMIAL: u32 = 0x82f6_3b78;
+
+    let mut crc = u32::MAX;
+    for byte in bytes {
+        crc ^= u32::from(*byte);
+        for _ in 0..8 {
+            let feedback = if crc & 1 == 1 { POLYNOMIAL } else { 0 };
+            crc = (crc >> 1) ^ feedback;
+        }
+    }
+    !crc
 }
