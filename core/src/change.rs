@@ -143,16 +143,20 @@ impl Membership {
     /// # Errors
     /// If the change is not valid for this membership.
     pub fn change(&self, change: &MembershipChange) -> Result<Self, ChangeError> {
+        // An empty change asks to leave a joint membership, and a joint membership accepts no other change.
         if change.ops.is_empty() {
             return if self.is_joint() { Ok(self.left()) } else { Err(ChangeError::Nothing) };
         }
         if self.is_joint() {
             return Err(ChangeError::Joint);
         }
+
         let mut next = MembershipParts::from(self.clone());
         for (at, op) in change.ops.iter().enumerate() {
+            // Each operation is validated against `self`, not `next`, so a node may have only one.
             let node = op.node();
-            if change.ops.iter().skip(at.saturating_add(1)).any(|other| other.node() == node) {
+            let mut later_ops = change.ops.iter().skip(at.saturating_add(1));
+            if later_ops.any(|other| other.node() == node) {
                 return Err(ChangeError::Twice(node));
             }
             self.apply(*op, &mut next)?;
@@ -161,10 +165,16 @@ impl Membership {
             return Err(ChangeError::NoVoters);
         }
         next.voters.sort_unstable();
-        if change.transition != Transition::Auto || self.voters_changed(&next.voters) > 1 {
+
+        // If the voters differ by at most one, any old majority overlaps any new one (dissertation 4.1).
+        // Otherwise each could elect its own leader, so for a while decisions need both (paper §6).
+        let needs_joint = self.voters_changed(&next.voters) > 1;
+        let wants_joint = change.transition != Transition::Auto;
+        if needs_joint || wants_joint {
             next.outgoing = self.voters().to_vec();
             next.held = change.transition == Transition::Explicit;
         }
+
         // The checks above cover every rule, so this conversion cannot fail.
         Self::try_from(next).map_err(|_| ChangeError::NoVoters)
     }
@@ -175,49 +185,51 @@ impl Membership {
     pub fn left(&self) -> Self {
         let parts =
             MembershipParts { outgoing: Vec::new(), held: false, ..MembershipParts::from(self.clone()) };
+        // A valid membership stays valid without its outgoing voters, so this conversion cannot fail.
         Self::try_from(parts).unwrap_or_else(|_| self.clone())
     }
 
+    /// Validates `op` against this membership, and applies it to `next`.
     fn apply(&self, op: ChangeOp, next: &mut MembershipParts) -> Result<(), ChangeError> {
+        // Ids begin at 1, and `next_id` must fit above every id.
         let id = op.node();
         if id.0 == 0 || id.0 == u64::MAX {
             return Err(ChangeError::NoId(id));
         }
-        let learner = self.learners().contains(&id);
+
         match op {
-            ChangeOp::AddVoter(_) | ChangeOp::AddLearner(_) | ChangeOp::Join(_) => {
-                if self.contains(id) {
-                    return Err(ChangeError::AlreadyMember(id));
-                }
-                if id < self.next_id() {
-                    return Err(ChangeError::IdUsed { id, next: self.next_id() });
-                }
-                next.next_id = next.next_id.max(NodeId(id.0.saturating_add(1)));
-                match op {
-                    ChangeOp::AddVoter(_) => next.voters.push(id),
-                    ChangeOp::Join(_) => {
-                        next.learners.push(id);
-                        next.joining.push(id);
-                    }
-                    ChangeOp::AddLearner(_)
-                    | ChangeOp::Promote(_)
-                    | ChangeOp::Demote(_)
-                    | ChangeOp::Remove(_) => next.learners.push(id),
-                }
+            ChangeOp::AddVoter(_) => {
+                self.claim_id(id, next)?;
+                next.voters.push(id);
             }
-            ChangeOp::Promote(_) if !learner => return Err(ChangeError::NotLearner(id)),
+            ChangeOp::AddLearner(_) => {
+                self.claim_id(id, next)?;
+                next.learners.push(id);
+            }
+            ChangeOp::Join(_) => {
+                self.claim_id(id, next)?;
+                next.learners.push(id);
+                next.joining.push(id);
+            }
             ChangeOp::Promote(_) => {
+                if !self.learners().contains(&id) {
+                    return Err(ChangeError::NotLearner(id));
+                }
                 next.learners.retain(|other| *other != id);
                 next.joining.retain(|other| *other != id);
                 next.voters.push(id);
             }
-            ChangeOp::Demote(_) if !self.is_voter(id) => return Err(ChangeError::NotVoter(id)),
             ChangeOp::Demote(_) => {
+                if !self.is_voter(id) {
+                    return Err(ChangeError::NotVoter(id));
+                }
                 next.voters.retain(|other| *other != id);
                 next.learners.push(id);
             }
-            ChangeOp::Remove(_) if !self.contains(id) => return Err(ChangeError::NotMember(id)),
             ChangeOp::Remove(_) => {
+                if !self.contains(id) {
+                    return Err(ChangeError::NotMember(id));
+                }
                 for ids in [&mut next.voters, &mut next.learners, &mut next.joining] {
                     ids.retain(|other| *other != id);
                 }
@@ -226,11 +238,25 @@ impl Membership {
         Ok(())
     }
 
-    /// Counts the voters that are added or removed.
+    /// Checks that a new node may have `id`, and raises the high-water mark of `next` above it.
+    fn claim_id(&self, id: NodeId, next: &mut MembershipParts) -> Result<(), ChangeError> {
+        if self.contains(id) {
+            return Err(ChangeError::AlreadyMember(id));
+        }
+        // Ids are never reused, and any id below the mark may have belonged to a removed node.
+        if id < self.next_id() {
+            return Err(ChangeError::IdUsed { id, next: self.next_id() });
+        }
+
+        next.next_id = next.next_id.max(NodeId(id.0.saturating_add(1)));
+        Ok(())
+    }
+
+    /// Counts the voters that are added or removed. `next` must be sorted.
     fn voters_changed(&self, next: &[NodeId]) -> usize {
-        let come = next.iter().filter(|id| !self.is_voter(**id)).count();
-        let go = self.voters().iter().filter(|id| next.binary_search(id).is_err()).count();
-        come.saturating_add(go)
+        let added = next.iter().filter(|id| !self.is_voter(**id)).count();
+        let removed = self.voters().iter().filter(|id| next.binary_search(id).is_err()).count();
+        added.saturating_add(removed)
     }
 }
 

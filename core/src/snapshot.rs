@@ -21,8 +21,13 @@ impl Raft {
     /// because a newer snapshot exists.
     #[must_use]
     pub fn snapshot_at(&self, applied: Index) -> Option<Snapshot> {
-        let term = self.log.term_at(applied).filter(|_| applied <= self.handed())?;
-        Some(Snapshot { last: LogId::new(term, applied), membership: self.memberships.at(applied).clone() })
+        if applied > self.handed() {
+            return None;
+        }
+
+        let term = self.log.term_at(applied)?;
+        let membership = self.memberships.at(applied).clone();
+        Some(Snapshot { last: LogId::new(term, applied), membership })
     }
 
     /// Records a durable snapshot at `index`, and removes the entries that it covers except the last `keep`.
@@ -30,26 +35,41 @@ impl Raft {
     /// # Errors
     /// If `index` is not yet applied, or a later snapshot exists.
     pub(crate) fn compact(&mut self, index: Index, keep: u64) -> Result<(), Rejected> {
-        let applied = self.applying.applied();
+        // A snapshot covers at least one entry, and at least what the previous snapshot and compaction
+        // covered. It holds the state machine's state, so it cannot cover an entry that is not applied.
         let from = self.snapshot_id().index.max(self.log.base().index).max(Index(1));
-        let known = self.log.term_at(index).filter(|_| (from..=applied).contains(&index));
-        let Some(term) = known else {
+        let applied = self.applying.applied();
+        let in_range = (from..=applied).contains(&index);
+        let Some(term) = self.log.term_at(index).filter(|_| in_range) else {
             return Err(Rejected::BadSnapshot { snapshot: index, from, applied });
         };
+
+        // Record the membership as of `index` (§7). The current one may come from a later entry that is never
+        // committed, and a snapshot cannot be rolled back.
         let membership = self.memberships.at(index).clone();
         self.snapshot = Some(Box::new(Snapshot { last: LogId::new(term, index), membership }));
+
+        // The entries that are kept let a follower that lags slightly catch up without a snapshot.
         let end = Index(index.0.saturating_sub(keep));
-        if end > self.log.base().index
-            && let Some(term) = self.log.term_at(end)
-        {
-            let base = LogId::new(term, end);
-            let membership = self.memberships.at(end).clone();
-            self.log.compact(base);
-            self.memberships.compact(end);
-            self.outbox.write_rebase(Rebase::Compact(Snapshot { last: base, membership }));
-            self.outbox.event(Event::Compacted { base });
-        }
+        self.compact_log(end);
         Ok(())
+    }
+
+    /// Removes the entries up to and including `end`, unless they are already gone.
+    fn compact_log(&mut self, end: Index) {
+        if end <= self.log.base().index {
+            return;
+        }
+        let Some(term) = self.log.term_at(end) else { return };
+
+        // The id of the last removed entry remains, for the consistency check of the entry after it (§7).
+        let base = LogId::new(term, end);
+        let membership = self.memberships.at(end).clone();
+        self.log.compact(base);
+        self.memberships.compact(end);
+
+        self.outbox.write_rebase(Rebase::Compact(Snapshot { last: base, membership }));
+        self.outbox.event(Event::Compacted { base });
     }
 
     /// Returns the last entry of the newest snapshot, or zero if there is none.
@@ -61,15 +81,17 @@ impl Raft {
 
     /// Sends the newest snapshot to a peer that needs compacted entries.
     pub(crate) fn send_snapshot(&mut self, at: usize) {
-        let (term, now) = (self.hard_state.term, self.now);
         let Role::Leader(leader) = &mut self.role else { return };
-        let round = leader.round;
+        let Some(peer) = leader.peers.get_mut(at) else { return };
         // A compacted log always has a snapshot.
-        let (Some(peer), Some(snapshot)) = (leader.peers.get_mut(at), &self.snapshot) else { return };
+        let Some(snapshot) = &self.snapshot else { return };
+
         let id = SendId(self.request_ids.next());
-        peer.begin_snapshot(id, snapshot.last.index, round, now);
-        let message = Message { term, body: Body::InstallSnapshot { snapshot: snapshot.clone() } };
+        peer.begin_snapshot(id, snapshot.last.index, leader.round, self.now);
+
         let to = peer.id;
+        let body = Body::InstallSnapshot { snapshot: snapshot.clone() };
+        let message = Message { term: self.hard_state.term, body };
         // This may bypass `Outbox::send`. It claims only the term, and a leader's term is durable, or its own
         // vote would not have counted.
         debug_assert!(self.outbox.is_hard_state_durable(), "a leader's term is durable");
@@ -83,17 +105,15 @@ impl Raft {
     /// # Errors
     /// If the transfer is no longer pending.
     pub(crate) fn on_snapshot_sent(&mut self, id: SendId, arrived: bool) -> Result<(), Rejected> {
-        let now = self.now;
         let Role::Leader(leader) = &mut self.role else {
             return Err(Rejected::StaleSend);
         };
-        let round = leader.round;
         let Some(peer) = leader.peers.iter_mut().find(|peer| peer.sends(id)) else {
             return Err(Rejected::StaleSend);
         };
-        peer.end_snapshot(arrived, round, now);
-        let id = peer.id;
-        self.outbox.event(Event::Peer { id, mode: Mode::Probe });
+
+        peer.end_snapshot(arrived, leader.round, self.now);
+        self.outbox.event(Event::Peer { id: peer.id, mode: Mode::Probe });
         Ok(())
     }
 
@@ -115,7 +135,12 @@ impl Raft {
             return Err(Rejected::Unexpected { from });
         }
         self.follow(from)?;
-        if last.index <= self.commit || self.log.contains(last) {
+
+        // A snapshot can arrive late, after this node has caught up. Installing it then would discard later
+        // entries, which the leader may have counted towards a commit.
+        let already_committed = last.index <= self.commit;
+        let matches_log = self.log.contains(last);
+        if already_committed || matches_log {
             // "If existing log entry has same index and term as snapshot's last included entry, retain log
             // entries following it." The entries before it are kept too: they are committed, and can be
             // applied from the log.
@@ -123,6 +148,8 @@ impl Raft {
         } else {
             self.install(snapshot);
         }
+
+        // Either way, this node now matches the leader up to `last`. The reply waits until that is durable.
         self.outbox.acknowledge(from, self.hard_state.term, last.index, &self.log);
         Ok(())
     }
@@ -130,10 +157,14 @@ impl Raft {
     /// Returns whether this snapshot would change a committed entry.
     pub(crate) fn snapshot_contradicts_commit(&self, last: LogId) -> bool {
         if last.index > self.commit {
-            // Terms never decrease along a log.
-            return self.log.term_at(self.commit).is_some_and(|term| last.term < term);
+            // The snapshot must extend the committed entries, and terms never decrease along a log.
+            return self.log.term_at(self.commit).is_some_and(|commit_term| last.term < commit_term);
         }
-        last.index >= self.log.base().index && !self.log.contains(last)
+
+        // The snapshot ends at a committed index, so its last entry must be the one in this log. Below the
+        // base, there is no term left to compare.
+        let is_comparable = last.index >= self.log.base().index;
+        is_comparable && !self.log.contains(last)
     }
 
     /// "Discard the entire log; reset state machine using snapshot contents (and load snapshot's cluster
@@ -142,10 +173,13 @@ impl Raft {
         let last = snapshot.last;
         self.log.install(last, self.commit, self.outbox.draft_seq());
         self.memberships.install(last.index, snapshot.membership.clone());
+
         let membership = Box::new(snapshot.membership.clone());
         self.outbox.write_rebase(Rebase::Install((*snapshot).clone()));
         self.outbox.event(Event::Installed { last });
         self.outbox.event(Event::Membership { index: last.index, membership });
+
+        // A snapshot covers only committed entries (§7).
         self.commit = last.index;
         self.snapshot = Some(snapshot.clone());
         self.applying.install(snapshot, &mut self.outbox);
