@@ -81,12 +81,14 @@ impl Applying {
     /// them. Committed proposals are still handed out.
     pub(crate) fn abandon_uncommitted(&mut self, commit: Index, outbox: &mut Outbox) {
         while let Some(newest) = self.proposed.pop_last() {
-            let (kept, disowned) = split(newest, commit);
-            if let Some(disowned) = disowned {
-                outbox.resolve(disowned.tokens, Outcome::Unknown);
+            let (committed, uncommitted) = split(newest, commit);
+            if let Some(uncommitted) = uncommitted {
+                outbox.resolve(uncommitted.tokens, Outcome::Unknown);
             }
-            if let Some(kept) = kept {
-                self.proposed.push(kept);
+
+            // Proposals are in index order, so all earlier ones are committed too.
+            if let Some(committed) = committed {
+                self.proposed.push(committed);
                 break;
             }
         }
@@ -94,15 +96,24 @@ impl Applying {
 
     /// Resolves everything as unknown, because nothing more will be handed out.
     pub(crate) fn abandon(&mut self, outbox: &mut Outbox) {
+        self.abandon_proposals(outbox);
+
+        let reads = take(&mut self.reads);
+        let at_least = take(&mut self.at_least);
+        for (_, tokens) in reads.iter().chain(at_least.iter()) {
+            outbox.resolve(*tokens, Outcome::Unknown);
+        }
+
+        self.load = None;
+        self.restore = None;
+    }
+
+    /// Resolves all proposals that have not been handed out as unknown.
+    fn abandon_proposals(&mut self, outbox: &mut Outbox) {
         for done in self.proposed.iter() {
             outbox.resolve(done.tokens, Outcome::Unknown);
         }
         self.proposed.clear();
-        for (_, tokens) in take(&mut self.reads).iter().chain(take(&mut self.at_least).iter()) {
-            outbox.resolve(*tokens, Outcome::Unknown);
-        }
-        self.load = None;
-        self.restore = None;
     }
 
     /// Returns whether entries are being applied or proposals are pending.
@@ -120,13 +131,13 @@ impl Applying {
 
     /// Resolves a confirmed read once `index` has been handed out.
     pub(crate) fn confirm(&mut self, token: Token, index: Index, outbox: &mut Outbox) {
-        wait(&mut self.reads, index, token);
+        insert_read(&mut self.reads, index, token);
         self.release_reads(outbox);
     }
 
     /// Resolves a `ReadKind::AtLeast` read once `index` has been handed out.
     pub(crate) fn read_at_least(&mut self, token: Token, index: Index, outbox: &mut Outbox) {
-        wait(&mut self.at_least, index, token);
+        insert_read(&mut self.at_least, index, token);
         self.release_reads(outbox);
     }
 
@@ -154,25 +165,21 @@ impl Applying {
     pub(crate) fn install(&mut self, snapshot: Box<Snapshot>, outbox: &mut Outbox) {
         self.load = None;
         self.restore = Some(snapshot);
-        for done in self.proposed.iter() {
-            outbox.resolve(done.tokens, Outcome::Unknown);
-        }
-        self.proposed.clear();
+        self.abandon_proposals(outbox);
     }
 
-    /// Hands out an installed snapshot once it is durable. Returns whether it is still pending, so that
-    /// entries must wait.
-    fn restoring(&mut self, log: &Log, outbox: &mut Outbox) -> bool {
-        match self.restore.take_if(|snapshot| snapshot.last.index <= log.durable()) {
-            Some(snapshot) => {
-                self.handed = snapshot.last.index;
-                self.inflight.push(self.handed, 0);
-                outbox.emit(Action::Restore(snapshot));
-                self.release_reads(outbox);
-                false
-            }
-            None => self.restore.is_some(),
-        }
+    /// Hands out an installed snapshot if it is durable. Like an entry, it must not reach the state machine
+    /// sooner (contract rule 12).
+    fn restore_if_durable(&mut self, log: &Log, outbox: &mut Outbox) {
+        let durable_snapshot = self.restore.take_if(|snapshot| snapshot.last.index <= log.durable());
+        let Some(snapshot) = durable_snapshot else { return };
+
+        // The restore is in flight like a batch, but has no bytes to count against the apply limit.
+        self.handed = snapshot.last.index;
+        self.inflight.push(self.handed, 0);
+        outbox.emit(Action::Restore(snapshot));
+
+        self.release_reads(outbox);
     }
 
     /// Hands out entries that are committed and locally durable (contract rule 12), up to the apply limit.
@@ -185,15 +192,22 @@ impl Applying {
         request_ids: &mut RequestIds,
         config: &Config,
     ) {
-        if self.restore.is_some() && self.restoring(log, outbox) {
+        if self.restore.is_some() {
+            self.restore_if_durable(log, outbox);
+        }
+        // The entries after a snapshot apply to its state, so they wait until it has been handed out.
+        if self.restore.is_some() {
             return;
         }
+
+        // Entries are handed out in order, so a pending load holds back all that follow it.
         let end = commit.min(log.durable());
         while self.handed < end && self.load.is_none() {
             let room = config.max_applying_bytes.saturating_sub(self.inflight.bytes());
             if room == 0 {
                 break;
             }
+
             let first = self.handed.next();
             match log.read(first, end, room) {
                 Read::Cached(entries) => self.hand_out(entries, outbox),
@@ -211,6 +225,7 @@ impl Applying {
         self.load == Some(id)
     }
 
+    /// Returns the index at which the entries of the pending load must start.
     pub(crate) const fn load_first(&self) -> Index {
         self.handed.next()
     }
@@ -227,14 +242,19 @@ impl Applying {
     /// If that index was not handed out, or is below the applied index.
     #[inline]
     pub(crate) fn on_applied(&mut self, up_to: Index) -> Result<(), Rejected> {
-        if up_to > self.handed || up_to < self.applied {
+        // The applied index bounds compaction, so a wrong one could remove entries that were never applied.
+        let is_beyond_handed = up_to > self.handed;
+        let goes_backwards = up_to < self.applied;
+        if is_beyond_handed || goes_backwards {
             return Err(Rejected::BadApplied { up_to, handed: self.handed });
         }
+
         self.applied = up_to;
         self.inflight.done(up_to);
         Ok(())
     }
 
+    /// Hands a batch to the state machine, with the tokens of the local proposals in it.
     #[inline]
     fn hand_out(&mut self, entries: Few<Run>, outbox: &mut Outbox) {
         let Some(last) = entries.last().map(Run::last) else {
@@ -242,25 +262,30 @@ impl Applying {
         };
         self.handed = last;
         self.inflight.push(last, entries.bytes());
+
         let mut done = Few::new();
         while let Some(oldest) = self.proposed.first()
             && oldest.first <= last
         {
-            let (now, later) = split(oldest, last);
-            match later {
-                Some(later) => self.proposed.replace_first(later),
+            // The batch may end inside a range of proposals. The rest of the range waits for a later batch.
+            let (included, rest) = split(oldest, last);
+            match rest {
+                Some(rest) => self.proposed.replace_first(rest),
                 None => self.proposed.pop_first(),
             }
-            if let Some(now) = now {
-                done.push(now);
+            if let Some(included) = included {
+                done.push(included);
             }
         }
         outbox.apply(entries, done);
+
         if !self.reads.is_empty() || !self.at_least.is_empty() {
             self.release_reads(outbox);
         }
     }
 
+    /// Resolves the reads whose index has been handed out. A read must see the state at that index or a later
+    /// one (dissertation 6.4).
     fn release_reads(&mut self, outbox: &mut Outbox) {
         for waiting in [&mut self.reads, &mut self.at_least] {
             while let Some((index, tokens)) = waiting.front().copied()
@@ -274,19 +299,24 @@ impl Applying {
 }
 
 /// Inserts a read in index order. A later read may need a lower index.
-fn wait(reads: &mut Queue<(Index, Tokens)>, index: Index, token: Token) {
+fn insert_read(reads: &mut Queue<(Index, Tokens)>, index: Index, token: Token) {
     let at = reads.partition_point(|(other, _)| *other <= index);
     reads.insert(at, (index, Tokens::one(token)));
 }
 
-/// Splits a range of proposals into those up to `last` and those after it.
+/// Splits a range of proposals into those up to `last` and those after it. An empty part is `None`.
 fn split(done: Done, last: Index) -> (Option<Done>, Option<Done>) {
     let count = last.next().since(done.first).min(done.tokens.count);
     let before = Done { tokens: Tokens { count, ..done.tokens }, ..done };
+
+    // Consecutive entries have consecutive tokens, so both advance by `count`.
     let first = Token(done.tokens.first.0.wrapping_add(count));
     let after = Done {
         first: done.first.plus(count),
         tokens: Tokens { first, count: done.tokens.count.saturating_sub(count) },
     };
-    ((before.tokens.count > 0).then_some(before), (after.tokens.count > 0).then_some(after))
+
+    let before = (before.tokens.count > 0).then_some(before);
+    let after = (after.tokens.count > 0).then_some(after);
+    (before, after)
 }

@@ -8,7 +8,9 @@ use crate::collections::fifo::Fifo;
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 pub(crate) struct Backlog<K> {
+    /// The key and size of each item, oldest first.
     parts: Fifo<(K, usize)>,
+    /// The sum of the sizes.
     bytes: usize,
 }
 
@@ -26,7 +28,7 @@ impl<K: Copy + Ord + 'static> Backlog<K> {
         self.parts.is_empty()
     }
 
-    /// Returns their total size in bytes.
+    /// Returns the total size of the items, in bytes.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -41,8 +43,8 @@ impl<K: Copy + Ord + 'static> Backlog<K> {
     /// Completes all items up to and including `key`.
     #[inline(always)]
     pub(crate) fn done(&mut self, key: K) {
-        while let Some((first, bytes)) = self.parts.first()
-            && first <= key
+        while let Some((oldest_key, bytes)) = self.parts.first()
+            && oldest_key <= key
         {
             self.bytes = self.bytes.saturating_sub(bytes);
             self.parts.pop_first();

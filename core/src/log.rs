@@ -48,11 +48,11 @@ pub(crate) enum Read {
 
 impl Log {
     pub(crate) fn new(recovered: &Recovered, max_cached_bytes: usize) -> Self {
-        let term = recovered.terms.last().map_or(recovered.base.term, |start| start.term);
+        let last_term = recovered.terms.last().map_or(recovered.base.term, |start| start.term);
         Self {
             base: recovered.base,
             terms: recovered.terms.clone(),
-            last: LogId::new(term, recovered.last),
+            last: LogId::new(last_term, recovered.last),
             cache: VecDeque::new(),
             cached_bytes: 0,
             max_cached_bytes,
@@ -88,22 +88,27 @@ impl Log {
         if index > self.last.index || index < self.base.index {
             return None;
         }
+        // The base's term outlives compaction, for the consistency check of the entry after it (§7).
         if index == self.base.index {
             return Some(self.base.term);
         }
+
         // Fast path: most lookups are in the newest term.
         if let Some(newest) = self.terms.last()
             && newest.first <= index
         {
             return Some(newest.term);
         }
-        let at = self.terms.partition_point(|start| start.first <= index);
-        self.terms.get(at.checked_sub(1)?).map(|start| start.term)
+
+        // An entry belongs to the last term that starts at or before it.
+        let started = self.terms.partition_point(|start| start.first <= index);
+        self.terms.get(started.checked_sub(1)?).map(|start| start.term)
     }
 
     /// Returns whether the entry is in the log or is its base.
     #[inline(always)]
     pub(crate) fn contains(&self, id: LogId) -> bool {
+        // The first comparison is a fast path: an append usually follows the last entry.
         id == self.last || self.term_at(id.index) == Some(id.term)
     }
 
@@ -119,6 +124,8 @@ impl Log {
             if start.term <= term {
                 return LogId::new(start.term, end);
             }
+
+            // Up to `index`, the other log has no term above `term`, so no entry of this term can match.
             end = start.first.prev();
         }
         self.base
@@ -128,13 +135,16 @@ impl Log {
     /// `last` if there is none. Equal terms at an index imply equal logs up to it (Log Matching, paper §5.3).
     #[inline]
     pub(crate) fn first_difference(&self, first: Index, last: Index, term: Term) -> Index {
+        // Entries up to the base are committed, so they count as matching.
         let first = first.max(self.base.index.next());
         if first > last || self.term_at(first) != Some(term) {
             return first;
         }
-        let at = self.terms.partition_point(|start| start.first <= first);
-        let end = self.terms.get(at).map_or(self.last.index, |next| next.first.prev());
-        end.min(last).next()
+
+        // The entry at `first` matches, and so does every later one until this log's term ends.
+        let next_term = self.terms.partition_point(|start| start.first <= first);
+        let term_end = self.terms.get(next_term).map_or(self.last.index, |next| next.first.prev());
+        term_end.min(last).next()
     }
 
     /// Appends a run that directly follows the last entry. Write `seq` persists it.
@@ -142,16 +152,22 @@ impl Log {
     pub(crate) fn append(&mut self, run: Run, seq: WriteSeq) {
         debug_assert_eq!(run.first(), self.last.index.next(), "a gap in the log");
         debug_assert!(run.term() >= self.last.term, "terms never decrease along the log");
-        if run.term() != self.last.term || self.terms.is_empty() {
+
+        // The first entry after the base needs a term start even if it continues the base's term.
+        let needs_term_start = run.term() != self.last.term || self.terms.is_empty();
+        if needs_term_start {
             self.terms.push(TermStart { first: run.first(), term: run.term() });
         }
         self.last = run.last_id();
+
+        // The runs of one write share a segment.
         let segment = Segment { last: self.last.index, seq };
         if self.unpersisted.last().is_some_and(|newest| newest.seq == seq) {
             self.unpersisted.replace_last(segment);
         } else {
             self.unpersisted.push(segment);
         }
+
         self.cached_bytes = self.cached_bytes.saturating_add(run.bytes());
         self.cache.push_back(run);
         self.evict();
@@ -159,13 +175,21 @@ impl Log {
 
     /// Removes the entries from `from` on.
     pub(crate) fn truncate(&mut self, from: Index) {
-        let end = from.prev();
         while self.terms.last().is_some_and(|start| start.first >= from) {
             self.terms.pop();
         }
-        let term = self.terms.last().map_or(self.base.term, |start| start.term);
-        self.last = LogId::new(term, end);
+        let end = from.prev();
+        let last_term = self.terms.last().map_or(self.base.term, |start| start.term);
+        self.last = LogId::new(last_term, end);
+
+        // The removed indexes will be reused, and their new entries are not durable until they are written.
         self.durable = self.durable.min(end);
+        self.truncate_cache(from);
+        self.truncate_unpersisted(end);
+    }
+
+    /// Removes the cached entries from `from` on.
+    fn truncate_cache(&mut self, from: Index) {
         while let Some(run) = self.cache.pop_back() {
             self.cached_bytes = self.cached_bytes.saturating_sub(run.bytes());
             if let Some(kept) = run.ending_before(from) {
@@ -174,12 +198,20 @@ impl Log {
                 break;
             }
         }
-        while self.unpersisted.last().is_some_and(|segment| segment.last > end) {
-            let removed = self.unpersisted.pop_last();
-            let before = self.unpersisted.last().map_or(self.durable, |segment| segment.last);
-            if let Some(segment) = removed
-                && before < end
-            {
+    }
+
+    /// Cuts the segments off after `end`. Otherwise the write of a removed entry would mark its replacement
+    /// as durable.
+    fn truncate_unpersisted(&mut self, end: Index) {
+        while let Some(segment) = self.unpersisted.last()
+            && segment.last > end
+        {
+            self.unpersisted.pop_last();
+
+            // If the cut is inside this segment, its write still persists the entries up to the cut.
+            let previous_end = self.unpersisted.last().map_or(self.durable, |previous| previous.last);
+            let keeps_entries = previous_end < end;
+            if keeps_entries {
                 self.unpersisted.push(Segment { last: end, ..segment });
             }
         }
@@ -188,27 +220,33 @@ impl Log {
     /// Removes the entries up to and including `base`.
     pub(crate) fn compact(&mut self, base: LogId) {
         self.base = base;
+
+        // Keep the term of the first remaining entry, if there is one, and make it start at that entry.
         let first = base.index.next();
-        let gone = self.terms.partition_point(|start| start.first <= first).saturating_sub(1);
-        self.terms.drain(..gone);
+        let obsolete = self.terms.partition_point(|start| start.first <= first).saturating_sub(1);
+        self.terms.drain(..obsolete);
         if self.last.index == base.index {
             self.terms.clear();
         } else if let Some(oldest) = self.terms.first_mut() {
             oldest.first = oldest.first.max(first);
         }
+
+        // A run that reaches beyond the base stays cached as a whole.
         while self.cache.front().is_some_and(|run| run.last() <= base.index) {
             self.evict_oldest();
         }
     }
 
-    /// Replaces the whole log with a snapshot at `last`, which write `seq` installs. Until then, only the
-    /// part that was both committed and durable still counts as durable.
+    /// Replaces the whole log with a snapshot at `last`, which write `seq` installs.
     pub(crate) fn install(&mut self, last: LogId, commit: Index, seq: WriteSeq) {
         self.base = last;
         self.last = last;
         self.terms.clear();
         self.cache.clear();
         self.cached_bytes = 0;
+
+        // Until the write completes, the disk holds the old log. Only its committed part is known to agree
+        // with the snapshot, so no more than that still counts as durable.
         self.durable = self.durable.min(commit);
         self.unpersisted.clear();
         self.unpersisted.push(Segment { last: last.index, seq });
@@ -233,8 +271,10 @@ impl Log {
         if index <= self.durable {
             return None;
         }
-        let reaches = self.unpersisted.iter().find(|segment| segment.last >= index).copied();
-        reaches.or(self.unpersisted.last()).map(|segment| segment.seq)
+
+        // No segment covers an index beyond the end of the log. Such an index waits for the newest write.
+        let covering = self.unpersisted.iter().find(|segment| segment.last >= index).copied();
+        covering.or(self.unpersisted.last()).map(|segment| segment.seq)
     }
 
     /// Reads `first..=last` from the cache, up to `max_bytes` but at least one entry.
@@ -251,40 +291,54 @@ impl Log {
         self.read_parts(first, last, max_bytes)
     }
 
+    /// The general case of [`Log::read`], which may span runs and slice them.
     fn read_parts(&self, first: Index, last: Index, max_bytes: usize) -> Read {
+        // Find the run that contains `first`. The newest run needs no search.
         let at = match self.cache.back() {
             Some(newest) if newest.first() <= first => self.cache.len().saturating_sub(1),
             Some(_) | None => self.cache.partition_point(|run| run.last() < first),
         };
-        if self.cache.get(at).is_none_or(|run| run.first() > first) {
+        let is_cached = self.cache.get(at).is_some_and(|run| run.first() <= first);
+        if !is_cached {
             return Read::NotCached;
         }
+
         let mut entries = Few::new();
-        let mut left = max_bytes;
+        let mut room = max_bytes;
         for run in self.cache.range(at..) {
-            let Some(part) = run.starting_at(first).and_then(|part| part.ending_before(last.next())) else {
-                break;
-            };
-            // `within` returns at least one entry, so its result can exceed the limit.
-            let fits = part.within(left);
-            if !entries.is_empty() && fits.bytes() > left {
+            let in_range = run.starting_at(first).and_then(|rest| rest.ending_before(last.next()));
+            let Some(wanted) = in_range else { break };
+
+            // `within` returns at least one entry, so its result can exceed the limit. Only the first entry
+            // of a read may do that.
+            let taken = wanted.within(room);
+            if !entries.is_empty() && taken.bytes() > room {
                 break;
             }
-            let cut = fits.bytes() < part.bytes();
-            left = left.saturating_sub(fits.bytes());
-            entries.push(fits);
-            if cut {
+
+            let is_partial = taken.bytes() < wanted.bytes();
+            room = room.saturating_sub(taken.bytes());
+            entries.push(taken);
+
+            // After part of a run, the next run would leave a gap.
+            if is_partial {
                 break;
             }
         }
         Read::Cached(entries)
     }
 
-    /// Returns whether entries read from storage match this log from `first` on.
+    /// Returns whether entries read from storage match this log from `first` on. An empty list does not.
     pub(crate) fn holds(&self, first: Index, entries: &[Run]) -> bool {
         let mut next = first;
         for run in entries {
-            if run.first() != next || self.first_difference(next, run.last(), run.term()) <= run.last() {
+            let is_consecutive = run.first() == next;
+            if !is_consecutive {
+                return false;
+            }
+
+            let differs = self.first_difference(next, run.last(), run.term()) <= run.last();
+            if differs {
                 return false;
             }
             next = run.last().next();
@@ -300,7 +354,7 @@ impl Log {
     }
 
     /// Evicts the oldest runs until the cache is within its limit. Entries that are not durable are never
-    /// evicted.
+    /// evicted, because they could not be loaded from storage (contract rule 10).
     #[inline]
     fn evict(&mut self) {
         while self.cached_bytes > self.max_cached_bytes

@@ -93,13 +93,16 @@ impl Membership {
     /// Returns a membership of these voters. The invalid ids 0 and `u64::MAX` are skipped. If no id remains,
     /// node 1 is the only voter, because a membership always has one.
     pub fn of_voters(voters: impl IntoIterator<Item = NodeId>) -> Self {
-        let mut voters: Vec<NodeId> = voters.into_iter().filter(|id| id.0 > 0 && id.0 < u64::MAX).collect();
+        let is_valid = |id: &NodeId| id.0 > 0 && id.0 < u64::MAX;
+        let mut voters: Vec<NodeId> = voters.into_iter().filter(is_valid).collect();
         if voters.is_empty() {
             voters.push(NodeId(1));
         }
         voters.sort_unstable();
         voters.dedup();
-        let next_id = NodeId(voters.last().map_or(1, |id| id.0).saturating_add(1));
+
+        let largest = voters.last().map_or(1, |id| id.0);
+        let next_id = NodeId(largest.saturating_add(1));
         Self { voters: voters.into(), next_id, more: None }
     }
 
@@ -202,6 +205,7 @@ impl Membership {
         if record.version != Self::VERSION {
             return Err(MembershipError::Version(record.version));
         }
+
         let ids = |ids: Vec<u64>| ids.into_iter().map(NodeId).collect();
         Self::try_from(MembershipParts {
             voters: ids(record.voters),
@@ -220,6 +224,8 @@ impl TryFrom<MembershipParts> for Membership {
     fn try_from(parts: MembershipParts) -> Result<Self, MembershipError> {
         let MembershipParts { mut voters, mut outgoing, mut learners, mut joining, mut next_id, held } =
             parts;
+
+        // The checks below rely on sorted lists.
         for ids in [&mut voters, &mut outgoing, &mut learners, &mut joining] {
             ids.sort_unstable();
             ids.dedup();
@@ -227,28 +233,34 @@ impl TryFrom<MembershipParts> for Membership {
                 return Err(MembershipError::ZeroId);
             }
         }
+
         if voters.is_empty() {
             return Err(MembershipError::NoVoters);
         }
-        if let Some(both) = learners.iter().find(|id| voters.binary_search(id).is_ok()) {
-            return Err(MembershipError::VoterAndLearner(*both));
+        // `outgoing` is exempt: a demoted voter is a learner that votes until the joint membership ends.
+        if let Some(id) = learners.iter().find(|id| voters.binary_search(id).is_ok()) {
+            return Err(MembershipError::VoterAndLearner(*id));
         }
-        if let Some(other) = joining.iter().find(|id| learners.binary_search(id).is_err()) {
-            return Err(MembershipError::JoiningNoLearner(*other));
+        if let Some(id) = joining.iter().find(|id| learners.binary_search(id).is_err()) {
+            return Err(MembershipError::JoiningNoLearner(*id));
         }
-        if held && outgoing.is_empty() {
+        let is_joint = !outgoing.is_empty();
+        if held && !is_joint {
             return Err(MembershipError::HeldNotJoint);
         }
-        let largest = [&voters, &outgoing, &learners].iter().filter_map(|ids| ids.last()).max().copied();
-        let largest = largest.unwrap_or_default();
+
+        // `next_id` must be above every member, or an id could be reused. 0 asks for the lowest such value.
+        let lists = [&voters, &outgoing, &learners];
+        let largest = lists.iter().filter_map(|ids| ids.last()).max().copied().unwrap_or_default();
         if next_id == NodeId(0) {
             next_id = NodeId(largest.0.saturating_add(1));
         }
         if largest >= next_id {
             return Err(MembershipError::NextId { id: largest, next_id });
         }
+
         let more = More { outgoing, learners, joining, held };
-        let more = (more != More::default()).then(|| Box::new(more));
+        let more = if more == More::default() { None } else { Some(Box::new(more)) };
         Ok(Self { voters: voters.into(), next_id, more })
     }
 }

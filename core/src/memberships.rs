@@ -10,12 +10,14 @@ use crate::{Index, Membership};
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
 pub(crate) struct Memberships {
+    /// The latest membership, and the index from which it is in effect.
     current: (Index, Membership),
-    /// The earlier memberships, oldest first.
+    /// The earlier memberships, oldest first. A truncation falls back to them, and a snapshot records one.
     older: Vec<(Index, Membership)>,
 }
 
 impl Memberships {
+    /// Starts from the membership at the log's base, at `index`, and the membership entries above it.
     pub(crate) fn new(index: Index, base: Membership, above: Vec<(Index, Membership)>) -> Self {
         let mut memberships = Self { current: (index, base), older: Vec::new() };
         for (index, membership) in above {
@@ -34,9 +36,13 @@ impl Memberships {
 
     /// Returns the membership that was current when the log ended at `index`.
     pub(crate) fn at(&self, index: Index) -> &Membership {
-        let newest_first = core::iter::once(&self.current).chain(self.older.iter().rev());
+        let mut newest_first = core::iter::once(&self.current).chain(self.older.iter().rev());
+        let in_effect = newest_first.find(|(since, _)| *since <= index);
+
+        // An index below the base may precede every membership that is still known.
         let oldest = self.older.first().unwrap_or(&self.current);
-        &newest_first.into_iter().find(|(at, _)| *at <= index).unwrap_or(oldest).1
+        let (_, membership) = in_effect.unwrap_or(oldest);
+        membership
     }
 
     /// Returns the memberships after `index`, in order.
@@ -50,27 +56,31 @@ impl Memberships {
     pub(crate) fn push(&mut self, index: Index, membership: Membership) {
         // Avoid spare capacity: there are few memberships, and every group has its own list.
         self.older.reserve_exact(1);
-        self.older.push(replace(&mut self.current, (index, membership)));
+
+        let previous = replace(&mut self.current, (index, membership));
+        self.older.push(previous);
     }
 
     /// Removes the memberships from index `from` on. Returns whether the current membership changed.
     pub(crate) fn truncate(&mut self, from: Index) -> bool {
-        let before = self.current.0;
-        while self.current.0 >= from
-            && let Some(older) = self.older.pop()
-        {
-            self.current = older;
+        let index_before = self.current.0;
+
+        // When its entry is removed, a node falls back to the previous membership (dissertation 4.1).
+        while self.current.0 >= from {
+            let Some(previous) = self.older.pop() else { break };
+            self.current = previous;
         }
-        self.current.0 != before
+
+        self.current.0 != index_before
     }
 
-    /// Removes the memberships up to `base`, except the last of them.
+    /// Removes the memberships up to `base`, except the last of them, which is the one in effect at `base`.
     pub(crate) fn compact(&mut self, base: Index) {
         if self.current.0 <= base {
             self.older.clear();
         } else {
-            let upto = self.older.partition_point(|(index, _)| *index <= base);
-            self.older.drain(..upto.saturating_sub(1));
+            let covered = self.older.partition_point(|(index, _)| *index <= base);
+            self.older.drain(..covered.saturating_sub(1));
         }
     }
 

@@ -43,6 +43,7 @@ pub(crate) struct Outbox {
     owed: Option<Owed>,
 }
 
+/// The changes that the current step has made to durable state.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
@@ -157,25 +158,28 @@ impl Outbox {
     pub(crate) fn acknowledge(&mut self, to: NodeId, term: Term, up_to: Index, log: &Log) {
         if up_to <= log.durable() {
             let message = Message { term, body: Body::Appended { up_to } };
-            return self.send(to, message, log);
+            self.send(to, message, log);
+            return;
         }
-        // Entries that matched the leader are never truncated within its term, so the highest index covers
-        // the rest.
-        let before = self.owed.filter(|owed| owed.to == to);
-        self.owed = Some(Owed {
-            to,
-            up_to: before.map_or(up_to, |owed| owed.up_to.max(up_to)),
-            said: before.map_or(log.durable(), |owed| owed.said),
-        });
+
+        let owed = match self.owed {
+            // Entries that matched the leader are never truncated within its term, so the highest index
+            // covers the rest.
+            Some(earlier) if earlier.to == to => Owed { up_to: earlier.up_to.max(up_to), ..earlier },
+            Some(_) | None => Owed { to, up_to, said: log.durable() },
+        };
+        self.owed = Some(owed);
     }
 
     /// Returns the write that `claims` depends on; `None` if everything claimed is durable.
     #[inline(always)]
     pub(crate) fn required_write(&self, claims: Claims, log: &Log) -> Option<WriteSeq> {
-        let hard_state =
-            (claims.hard_state && self.hard_state_seq > self.persisted).then_some(self.hard_state_seq);
-        let log = claims.log.and_then(|index| log.required_write(index));
-        hard_state.max(log)
+        let awaits_hard_state = claims.hard_state && self.hard_state_seq > self.persisted;
+        let hard_state_write = awaits_hard_state.then_some(self.hard_state_seq);
+        let log_write = claims.log.and_then(|index| log.required_write(index));
+
+        // Writes complete in order, so the later one covers both. `None` is less than any write.
+        hard_state_write.max(log_write)
     }
 
     /// Returns whether the term and vote are durable.
@@ -188,25 +192,28 @@ impl Outbox {
         seq <= self.persisted
     }
 
+    /// Holds a message back until its write completes. Keeps one message per peer and kind.
     #[cold]
     fn park(&mut self, parked: Parked) {
         let kind = discriminant(&parked.message.body);
-        let same = |other: &&mut Parked| other.to == parked.to && discriminant(&other.message.body) == kind;
-        if let Some(older) = self.parked.iter_mut().find(same) {
-            // Keep one message per peer and kind. The reply to a delayed duplicate must not replace a newer
-            // reply.
-            let says_more = match (&older.message.body, &parked.message.body) {
-                (Body::HeartbeatReply { round: older, .. }, Body::HeartbeatReply { round, .. }) => {
-                    older > round
-                }
-                (Body::Appended { up_to: older }, Body::Appended { up_to }) => older > up_to,
-                _ => false,
-            };
-            if !says_more {
-                *older = parked;
+        let same_peer_and_kind =
+            |other: &&mut Parked| other.to == parked.to && discriminant(&other.message.body) == kind;
+        let Some(older) = self.parked.iter_mut().find(same_peer_and_kind) else {
+            if self.parked.len() < MAX_PARKED {
+                self.parked.push_back(parked);
             }
-        } else if self.parked.len() < MAX_PARKED {
-            self.parked.push_back(parked);
+            return;
+        };
+
+        // The reply to a delayed duplicate must not replace a reply that acknowledges more.
+        let older_is_ahead = match (&older.message.body, &parked.message.body) {
+            (Body::HeartbeatReply { round: older, .. }, Body::HeartbeatReply { round, .. }) => older > round,
+            (Body::Appended { up_to: older }, Body::Appended { up_to }) => older > up_to,
+            _ => false,
+        };
+        if !older_is_ahead {
+            // Replace the write too: the new message may claim what only a later write makes durable.
+            *older = parked;
         }
     }
 
@@ -219,6 +226,7 @@ impl Outbox {
     /// Drops parked vote requests when a candidacy ends. They should win no more votes, and the log that they
     /// advertise may be truncated.
     pub(crate) fn forget_candidacy(&mut self) {
+        // `retain` would allocate an empty `Queue`.
         if !self.parked.is_empty() {
             self.parked.retain(|parked| !matches!(parked.message.body, Body::Vote { .. }));
         }
@@ -229,6 +237,7 @@ impl Outbox {
         self.issued.next()
     }
 
+    /// Adds the term and vote to this step's write. Messages that claim them wait for it from now on.
     pub(crate) fn write_hard_state(&mut self, hard_state: HardState) {
         self.draft.get_or_insert_default().hard_state = Some(hard_state);
         self.hard_state_seq = self.draft_seq();
@@ -265,12 +274,14 @@ impl Outbox {
         let seq = self.draft_seq();
         self.writes.push(seq, draft.entries.bytes());
         self.actions.reserve();
+
         // Take the draft only now, with no calls left that could unwind, so that it is moved just once.
         let Some(Draft { hard_state, rebase, truncate, entries }) = self.draft.take() else {
             return;
         };
         self.issued = seq;
         self.set_idle(false);
+
         let receipt = Receipt { group: self.group, incarnation: self.incarnation, first: seq, last: seq };
         self.actions.put(Action::Write(Write { hard_state, rebase, truncate, entries, receipt }));
     }
@@ -278,9 +289,14 @@ impl Outbox {
     /// Checks that `receipt` belongs to this incarnation and is the next one expected.
     #[inline]
     pub(crate) fn check(&self, receipt: &Receipt) -> Result<(), Rejected> {
-        let ours = receipt.group == self.group && receipt.incarnation == self.incarnation;
-        let next = receipt.first == self.persisted.next() && receipt.last <= self.issued;
-        if ours && next && receipt.first <= receipt.last { Ok(()) } else { Err(Rejected::StaleReceipt) }
+        // Sequence numbers start again in each incarnation of each group (contract rule 7).
+        let is_ours = receipt.group == self.group && receipt.incarnation == self.incarnation;
+        // Skipping a write would release the messages that wait for it (contract rule 6).
+        let is_next = receipt.first == self.persisted.next();
+        // A merged receipt covers a range of writes, all of which must have been emitted.
+        let was_issued = receipt.last <= self.issued && receipt.first <= receipt.last;
+
+        if is_ours && is_next && was_issued { Ok(()) } else { Err(Rejected::StaleReceipt) }
     }
 
     /// Marks all writes up to `seq` as durable, and releases the messages that waited for them.
@@ -288,25 +304,34 @@ impl Outbox {
     pub(crate) fn persisted(&mut self, seq: WriteSeq, term: Term, log: &Log) {
         self.persisted = seq;
         self.writes.done(seq);
+
         if !self.parked.is_empty() {
             self.unpark(seq);
         }
+
+        // Acknowledge the prefix that is durable so far. The rest stays owed.
         if let Some(owed) = self.owed {
             let up_to = owed.up_to.min(log.durable());
-            self.owed = (up_to < owed.up_to).then_some(Owed { said: up_to, ..owed });
-            if up_to > owed.said {
+            let owes_more = up_to < owed.up_to;
+            self.owed = owes_more.then_some(Owed { said: up_to, ..owed });
+
+            // A write without entries, for example, leaves nothing new to acknowledge.
+            let has_advanced = up_to > owed.said;
+            if has_advanced {
                 self.send(owed.to, Message { term, body: Body::Appended { up_to } }, log);
             }
         }
     }
 
+    /// Sends the parked messages that wait for write `seq` or an earlier one.
     #[cold]
     #[inline(never)]
     fn unpark(&mut self, seq: WriteSeq) {
-        let (free, parked) = take(&mut *self.parked).into_iter().partition(|parked| parked.seq <= seq);
-        *self.parked = parked;
-        let free: VecDeque<Parked> = free;
-        for Parked { to, message, .. } in free {
+        let all = take(&mut *self.parked);
+        let (ready, waiting): (VecDeque<_>, _) = all.into_iter().partition(|parked| parked.seq <= seq);
+        *self.parked = waiting;
+
+        for Parked { to, message, .. } in ready {
             self.actions.reserve();
             self.actions.put(Action::Send { to, message });
         }
