@@ -68,8 +68,11 @@ impl<T> Compaction<T> {
     /// Records that all writes up to `seq` are durable. Returns whether the next piece may be removed now.
     #[inline]
     pub fn durable(&mut self, seq: WriteSeq) -> bool {
-        let has_ended = self.compacting.take_if(|write| *write <= seq).is_some();
-        self.is_check_due |= has_ended;
+        let has_ended = self.compacting.is_some_and(|write| write <= seq);
+        if has_ended {
+            self.compacting = None;
+            self.is_check_due = true;
+        }
         has_ended
     }
 
@@ -112,7 +115,10 @@ impl<T> Compaction<T> {
 
     /// Records the end of a transfer. `arrived` is the last index of the snapshot that the peer now has.
     pub fn sent(&mut self, id: SendId, arrived: Option<Index>, commit: Index) {
-        if let Some((sending, at)) = self.sends.remove(&id).zip(arrived) {
+        let ended = self.sends.remove(&id);
+        if let Some(sending) = ended
+            && let Some(at) = arrived
+        {
             self.catching_up.insert(sending.to, CatchUp { at, until: commit });
         }
         self.is_check_due = true;
@@ -151,38 +157,54 @@ impl<T> Compaction<T> {
 
     /// Returns whether something has changed that may allow more compaction, and clears that flag.
     pub fn take_check(&mut self, raft: &Raft, rules: &SnapshotRules) -> bool {
-        take(&mut self.is_check_due) || self.has_follower_caught_up(raft, rules)
+        let was_due = take(&mut self.is_check_due);
+        was_due || self.has_follower_caught_up(raft, rules)
     }
 
     /// Returns whether a piece may be removed now, if the state machine would restart from `applied` or later.
     pub fn is_ready(&mut self, applied: Index) -> bool {
-        if self.compacting.is_some() || self.log.snapshot() == Index(0) {
+        let has_snapshot = self.log.snapshot() != Index(0);
+        if self.compacting.is_some() || !has_snapshot {
             return false;
         }
+
         // The snapshot was taken before the state machine reported its progress. Retry after the report.
-        let is_ahead = self.log.snapshot() > applied;
-        self.is_check_due |= is_ahead;
-        !is_ahead
+        if self.log.snapshot() > applied {
+            self.is_check_due = true;
+            return false;
+        }
+        true
     }
 
     /// Returns the indexes after which the log is needed by peers that are receiving a snapshot or catching up.
     pub fn needed(&mut self, raft: &Raft, rules: &SnapshotRules) -> Vec<Index> {
-        let base = rules.base(&self.log, None);
-        self.catching_up.retain(|id, CatchUp { at, until }| {
-            let Some(peer) = raft.progress().find(|peer| peer.id == *id) else { return false };
-            let known = peer.match_index;
-            *at = if peer.mode == Mode::Replicate { known } else { known.max(*at) };
-            *at < base.max(*until)
-        });
+        self.update_catching_up(raft, rules);
 
         let sends = self.sends.values().map(|sending| sending.from);
-        sends.chain(self.catching_up.values().map(|catch_up| catch_up.at)).collect()
+        let replays = self.catching_up.values().map(|catch_up| catch_up.at);
+        sends.chain(replays).collect()
+    }
+
+    /// Records the progress of the peers that are catching up, and forgets those that no longer need the log held.
+    fn update_catching_up(&mut self, raft: &Raft, rules: &SnapshotRules) {
+        let base = rules.base(&self.log, None);
+        self.catching_up.retain(|id, catch_up| {
+            let Some(peer) = raft.progress().find(|peer| peer.id == *id) else { return false };
+
+            // Until the core replicates to the peer, the match index may not include the snapshot.
+            catch_up.at = match peer.mode {
+                Mode::Replicate => peer.match_index,
+                Mode::Probe | Mode::Snapshot => peer.match_index.max(catch_up.at),
+            };
+            catch_up.at < base.max(catch_up.until)
+        });
     }
 
     /// Returns the input that tells the core of the newest snapshot and removes the next piece of the log.
     pub fn next_piece(&mut self, rules: &SnapshotRules, needed: Vec<Index>) -> Input {
         let log = &mut self.log;
-        let piece = rules.next_piece(log, rules.base(log, needed));
+        let target = rules.base(log, needed);
+        let piece = rules.next_piece(log, target);
         log.cutting(piece.is_some());
 
         let base = piece.unwrap_or(log.base());
@@ -191,10 +213,15 @@ impl<T> Compaction<T> {
 
     /// Returns whether a follower that received a snapshot no longer needs the entries that were kept for it.
     fn has_follower_caught_up(&self, raft: &Raft, rules: &SnapshotRules) -> bool {
-        let Self { log, catching_up, .. } = self;
-        let mut peers =
-            raft.progress().filter_map(|peer| Some((peer.match_index, catching_up.get(&peer.id)?)));
-        !catching_up.is_empty() && peers.any(|(at, catch_up)| at >= rules.base(log, None).max(catch_up.until))
+        if self.catching_up.is_empty() {
+            return false;
+        }
+
+        raft.progress().any(|peer| {
+            let Some(catch_up) = self.catching_up.get(&peer.id) else { return false };
+            let base = rules.base(&self.log, None);
+            peer.match_index >= base.max(catch_up.until)
+        })
     }
 }
 

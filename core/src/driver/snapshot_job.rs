@@ -72,19 +72,24 @@ impl SnapshotJob {
     pub fn run(self, snapshots: &impl Snapshots) -> Input {
         let group = self.group;
         let result = match *self.work {
-            SnapshotWork::Take(state) => SnapshotResult::Taken(take(snapshots, group, &state)),
+            SnapshotWork::Take(state) => {
+                let taken = take(snapshots, group, &state);
+                SnapshotResult::Taken(taken)
+            }
             SnapshotWork::Open { id, commit } => {
-                SnapshotResult::Read { id, part: open(snapshots, group, commit) }
+                let part = open(snapshots, group, commit);
+                SnapshotResult::Read { id, part }
             }
             SnapshotWork::Read { id, reader, offset, max_bytes } => {
-                SnapshotResult::Read { id, part: read(reader, offset, max_bytes) }
+                let part = read(reader, offset, max_bytes);
+                SnapshotResult::Read { id, part }
             }
-            SnapshotWork::Stage { from, chunk, writer } => SnapshotResult::Staged {
-                from,
-                term: chunk.term,
-                progress: stage(snapshots, group, &chunk, writer),
-            },
+            SnapshotWork::Stage { from, chunk, writer } => {
+                let progress = stage(snapshots, group, &chunk, writer);
+                SnapshotResult::Staged { from, term: chunk.term, progress }
+            }
         };
+
         JobResult::Snapshot(Box::new(result)).into_input(self.run)
     }
 }
@@ -94,13 +99,15 @@ fn take(
     group: GroupId,
     state: &FrozenState,
 ) -> Result<Option<SnapshotInfo>, StateError> {
-    if newest_from(snapshots, group, state.at.last.index)?.is_some() {
+    let is_superseded = newest_from(snapshots, group, state.at.last.index)?.is_some();
+    if is_superseded {
         return Ok(None);
     }
 
     let mut sink = WriterSink(snapshots.take(group, &state.at)?);
     state.frozen.write(&mut sink)?;
-    Ok(Some(sink.0.publish()?))
+    let info = sink.0.publish()?;
+    Ok(Some(info))
 }
 
 fn open(snapshots: &impl Snapshots, group: GroupId, commit: Index) -> Result<Part, StateError> {
@@ -108,7 +115,10 @@ fn open(snapshots: &impl Snapshots, group: GroupId, commit: Index) -> Result<Par
     let listed = snapshots.list(group)?;
     let newest = listed.iter().rev().find(|info| info.snapshot.last.index <= commit && !info.is_marker());
 
-    let reader = newest.map(|info| snapshots.open(group, info.snapshot.last)).transpose()?.flatten();
+    let reader = match newest {
+        Some(info) => snapshots.open(group, info.snapshot.last)?,
+        None => None,
+    };
     let reader = reader.ok_or("the store has no snapshot")?;
     Ok(Part { reader: Reader::new(reader), offset: 0, data: Bytes::new() })
 }
@@ -127,21 +137,28 @@ fn stage(
     writer: Option<Writer>,
 ) -> Result<Staged, StateError> {
     // The writer of another snapshot is dropped here, because the store receives one at a time.
-    let mut writer = match writer.filter(|writer| writer.info == chunk.info) {
+    let resumed = writer.filter(|writer| writer.info == chunk.info);
+    let mut writer = match resumed {
         Some(writer) => writer,
         None => {
             // The store refuses a snapshot that is older than one it has, so that one is installed instead.
             if let Some(newer) = newest_from(snapshots, group, chunk.index().next())? {
                 return Ok(Staged::Wholly(newer));
             }
-            Writer { info: chunk.info.clone(), inner: Box::new(snapshots.receive(group, &chunk.info)?) }
+
+            let inner = snapshots.receive(group, &chunk.info)?;
+            Writer { info: chunk.info.clone(), inner: Box::new(inner) }
         }
     };
 
-    // Anything else is a duplicate, or follows a part that was lost.
-    if chunk.offset == writer.staged() && !chunk.data.is_empty() {
+    // A part at any other offset is a duplicate, or follows a part that was lost.
+    let is_next_part = chunk.offset == writer.staged();
+    let is_offer = chunk.data.is_empty();
+    if is_next_part && !is_offer {
         writer.inner.write(&chunk.data)?;
-        if writer.staged() / SYNC_BYTES > chunk.offset / SYNC_BYTES {
+
+        let is_sync_due = writer.staged() / SYNC_BYTES > chunk.offset / SYNC_BYTES;
+        if is_sync_due {
             writer.inner.sync()?;
         }
     }
@@ -149,6 +166,7 @@ fn stage(
     if writer.staged() < writer.info.bytes {
         return Ok(Staged::Partly(writer));
     }
+
     writer.inner.publish()?;
     Ok(Staged::Wholly(writer.info.snapshot))
 }

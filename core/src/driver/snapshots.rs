@@ -50,13 +50,20 @@ impl SnapshotRules {
         if !self.automatic {
             return None;
         }
-        let (entries, bytes) = (log.applied.0.saturating_sub(log.snapshot.0), log.since_snapshot());
-        let least = scaled(log.snapshot_bytes, self.size_percent.into(), 100);
+
+        let entries = log.applied.0.saturating_sub(log.snapshot.0);
+        let bytes = log.since_snapshot();
+        let has_reached_threshold = entries >= self.entries || bytes >= self.bytes;
+
+        // A large state is not written again for a small amount of log.
+        let min_bytes = scaled(log.snapshot_bytes, self.size_percent.into(), 100);
         // With a durable state machine, only bytes applied since startup are counted. A node that restarts
-        // often would never reach the threshold.
-        let enough = bytes >= least || !log.is_known_from(log.snapshot);
-        let due = enough && (entries >= self.entries || bytes >= self.bytes);
-        (due && entries > 0).then(|| log.not_before.unwrap_or_default())
+        // often would never reach `min_bytes`.
+        let is_size_unknown = !log.is_known_from(log.snapshot);
+        let is_worth_writing = bytes >= min_bytes || is_size_unknown;
+
+        let is_due = entries > 0 && has_reached_threshold && is_worth_writing;
+        is_due.then(|| log.not_before.unwrap_or_default())
     }
 
     /// Returns the index to compact to, given the snapshot at `log.snapshot`. Keeps the entries from each
@@ -67,6 +74,7 @@ impl SnapshotRules {
         let by_entries = Index(snapshot.0.saturating_sub(self.keep_entries));
         let by_bytes = log.first_within(snapshot, self.keep_bytes);
         let base = by_entries.max(by_bytes).min(snapshot);
+
         let held = needed.into_iter().filter(|from| log.between(*from, log.applied) <= self.hold_bytes);
         held.fold(base, Index::min)
     }
@@ -77,20 +85,26 @@ impl SnapshotRules {
         if to <= log.base {
             return None;
         }
+
         // Compaction steps alternate with appends. If each step removed less than was appended, the log would
-        // grow without bound.
-        let since = log.piece_began.unwrap_or(log.applied);
-        let entries = log.applied.0.saturating_sub(since.0).saturating_mul(2).max(log.piece_entries());
-        let bytes = log.between(since, log.applied).saturating_mul(2).max(self.piece_bytes);
-        let most = log.base.0.saturating_add(entries).min(to.0);
-        let by_bytes = log.last_within(log.base, bytes);
+        // grow without bound. So a step may remove twice what was applied during the previous one.
+        let previous_step = log.piece_began.unwrap_or(log.applied);
+        let new_entries = log.applied.0.saturating_sub(previous_step.0);
+        let new_bytes = log.between(previous_step, log.applied);
+        let max_entries = new_entries.saturating_mul(2).max(log.piece_entries());
+        let max_bytes = new_bytes.saturating_mul(2).max(self.piece_bytes);
+
+        let by_entries = Index(log.base.0.saturating_add(max_entries));
+        let by_bytes = log.last_within(log.base, max_bytes);
+        let end = to.min(by_entries).min(by_bytes);
+
         // At least one entry, however big.
-        Some(Index(most.min(by_bytes.0).max(log.base.next().0)))
+        Some(end.max(log.base.next()))
     }
 }
 
-/// What [`SnapshotRules`] decide on. It estimates the size of the log applied since startup: cumulative bytes at some indexes (marks), with
-/// linear interpolation between them.
+/// What [`SnapshotRules`] decide on. It estimates the size of the log applied since startup: cumulative bytes
+/// at some indexes (marks), with linear interpolation between them.
 ///
 /// Memory is bounded: beyond 2,048 marks, every second one is dropped.
 #[derive(Debug)]
@@ -101,12 +115,13 @@ pub struct SnapshotSchedule {
     snapshot: Index,
     snapshot_bytes: u64,
     applied: Index,
+    /// The end of the pause after the last attempt to take a snapshot.
     not_before: Option<Duration>,
     /// During compaction, the applied index when the latest step began.
     piece_began: Option<Index>,
     /// Cumulative bytes up to each index, counted from the first mark.
     marks: VecDeque<Mark>,
-    /// The minimum distance between marks, except for the last one.
+    /// The minimum distance between marks in bytes, except for the last one.
     grain: u64,
 }
 
@@ -116,7 +131,9 @@ struct Mark {
     bytes: u64,
 }
 
+/// The maximum number of marks.
 const MARKS: usize = 2048;
+/// The initial distance between marks, in bytes.
 const GRAIN: u64 = 64 << 10;
 
 /// Entries per compaction step when their sizes are unknown.
@@ -143,18 +160,34 @@ impl SnapshotSchedule {
 
     /// Notes that the next entries, up to `last` and totalling `bytes`, were passed to the state machine.
     pub fn submitted(&mut self, last: Index, bytes: u64) {
-        let Some(newest) = self.marks.back().copied().filter(|newest| newest.index < last) else { return };
+        let Some(newest) = self.marks.back().copied() else { return };
+        if last <= newest.index {
+            return;
+        }
+
+        // The newest mark moves forward until it would be more than one grain from the mark before it.
         let mark = Mark { index: last, bytes: newest.bytes.saturating_add(bytes) };
-        let before = self.marks.len().checked_sub(2).and_then(|at| self.marks.get(at));
-        if before.is_some_and(|before| mark.bytes.saturating_sub(before.bytes) <= self.grain) {
+        let previous = self.marks.len().checked_sub(2).and_then(|at| self.marks.get(at));
+        let is_within_grain =
+            previous.is_some_and(|previous| mark.bytes.saturating_sub(previous.bytes) <= self.grain);
+        if is_within_grain {
             self.marks.pop_back();
         }
         self.marks.push_back(mark);
+
         if self.marks.len() > MARKS {
-            let mut keeps = [true, false].into_iter().cycle();
-            self.marks.retain(|kept| keeps.next() == Some(true) || *kept == mark);
-            self.grain = self.grain.saturating_mul(2);
+            self.halve_marks(mark);
         }
+    }
+
+    /// Drops every second mark except `newest`, and doubles the distance between future marks.
+    fn halve_marks(&mut self, newest: Mark) {
+        let mut is_even = false;
+        self.marks.retain(|mark| {
+            is_even = !is_even;
+            is_even || *mark == newest
+        });
+        self.grain = self.grain.saturating_mul(2);
     }
 
     /// Updates the applied index.
@@ -183,6 +216,7 @@ impl SnapshotSchedule {
     /// Updates the log's base.
     pub fn compacted(&mut self, base: Index) {
         self.base = self.base.max(base);
+
         // Keep the mark before the base, for interpolation.
         while self.marks.get(1).is_some_and(|second| second.index <= self.base) {
             self.marks.pop_front();
@@ -226,42 +260,49 @@ impl SnapshotSchedule {
     /// Returns the cumulative bytes at `index`, interpolated between marks.
     fn bytes_at(&self, index: Index) -> u64 {
         let at = self.marks.partition_point(|mark| mark.index <= index);
-        let before = at.checked_sub(1).and_then(|at| self.marks.get(at)).copied();
-        match (before, self.marks.get(at)) {
-            (Some(before), Some(after)) => {
-                let (part, whole) = (index.since(before.index), after.index.since(before.index));
-                before.bytes.saturating_add(scaled(after.bytes.saturating_sub(before.bytes), part, whole))
-            }
-            (Some(last), None) => last.bytes,
-            (None, first) => first.map_or(0, |first| first.bytes),
-        }
+        let Some(before) = self.mark_before(at) else {
+            return self.marks.front().map_or(0, |first| first.bytes);
+        };
+        let Some(after) = self.marks.get(at) else { return before.bytes };
+
+        let span_bytes = after.bytes.saturating_sub(before.bytes);
+        let span_entries = after.index.since(before.index);
+        let entries = index.since(before.index);
+        before.bytes.saturating_add(scaled(span_bytes, entries, span_entries))
     }
 
     /// Returns the first index after which the entries up to `end` total at most `bytes`.
     fn first_within(&self, end: Index, bytes: u64) -> Index {
-        let least = self.bytes_at(end).saturating_sub(bytes);
-        let at = self.marks.partition_point(|mark| mark.bytes < least);
+        let min_total = self.bytes_at(end).saturating_sub(bytes);
+        let at = self.marks.partition_point(|mark| mark.bytes < min_total);
+
         // Sizes before the first mark are unknown, so the byte limit removes none of those entries.
-        if at == 0 { Index(0) } else { self.marks.get(at).map_or(end, |mark| mark.index.min(end)) }
+        if at == 0 {
+            return Index(0);
+        }
+        self.marks.get(at).map_or(end, |mark| mark.index.min(end))
     }
 
     /// Returns the last index up to which the entries after `from` total at most `bytes`, as far as is known.
     fn last_within(&self, from: Index, bytes: u64) -> Index {
-        let most = self.bytes_at(from).saturating_add(bytes);
-        let at = self.marks.partition_point(|mark| mark.bytes <= most);
-        match self.marks.get(at) {
-            // Interpolate towards the next mark.
-            Some(after) => {
-                let before = at.checked_sub(1).and_then(|at| self.marks.get(at)).copied();
-                let before = before.unwrap_or(Mark { index: from, bytes: 0 });
-                let (part, whole) =
-                    (most.saturating_sub(before.bytes), after.bytes.saturating_sub(before.bytes));
-                before.index.plus(scaled(after.index.since(before.index), part, whole))
-            }
-            None => Index(u64::MAX),
-        }
+        let max_total = self.bytes_at(from).saturating_add(bytes);
+        let at = self.marks.partition_point(|mark| mark.bytes <= max_total);
+        let Some(after) = self.marks.get(at) else { return Index(u64::MAX) };
+        let before = self.mark_before(at).unwrap_or(Mark { index: from, bytes: 0 });
+
+        // Interpolate towards the next mark.
+        let span_bytes = after.bytes.saturating_sub(before.bytes);
+        let span_entries = after.index.since(before.index);
+        let remaining_bytes = max_total.saturating_sub(before.bytes);
+        before.index.plus(scaled(span_entries, remaining_bytes, span_bytes))
     }
 
+    /// Returns the mark before position `at` of `marks`.
+    fn mark_before(&self, at: usize) -> Option<Mark> {
+        self.marks.get(at.checked_sub(1)?).copied()
+    }
+
+    /// Returns the entries per compaction step, unless the log grows faster.
     fn piece_entries(&self) -> u64 {
         if self.is_known_from(self.base) { MAX_PIECE } else { BLIND_PIECE }
     }

@@ -5,7 +5,10 @@
 //! transfer that a restart has interrupted. It ends when the follower's core acknowledges the snapshot.
 
 use alloc::{boxed::Box, format, string::String};
-use core::{mem::take, time::Duration};
+use core::{
+    mem::{replace, take},
+    time::Duration,
+};
 
 use bytes::Bytes;
 
@@ -137,28 +140,47 @@ impl Snapshotter {
         applied: Index,
         mut out: impl FnMut(Step),
     ) {
-        let log = &mut self.compaction.log;
-        log.submitted(core.raft().handed(), take(&mut self.handed_bytes));
-        log.applied(applied);
+        let handed_bytes = take(&mut self.handed_bytes);
+        self.compaction.log.submitted(core.raft().handed(), handed_bytes);
+        self.compaction.log.applied(applied);
 
-        if self.snapshot_due(applied).is_some_and(|at| at <= now) {
+        let is_snapshot_due = self.snapshot_due(applied).is_some_and(|at| at <= now);
+        if is_snapshot_due {
             self.taking = Taking::Running;
             self.needs_refresh = false;
             out(Step::Freeze);
         }
 
+        self.compact(core, now, applied);
+        self.tick_transfers(core, now, &mut out);
+    }
+
+    /// Removes the next piece of the log, if that may have become possible.
+    fn compact(&mut self, core: &mut impl Core, now: Instant, applied: Index) {
         let Self { rules, compaction, .. } = self;
-        if compaction.take_check(core.raft(), rules) && compaction.is_ready(applied) {
-            let needed = compaction.needed(core.raft(), rules);
-            // The core refuses this if a newer snapshot was installed.
-            suggest(core, now, compaction.next_piece(rules, needed));
+        let is_check_due = compaction.take_check(core.raft(), rules);
+        if !is_check_due {
+            return;
+        }
+        let is_ready = compaction.is_ready(applied);
+        if !is_ready {
+            return;
         }
 
+        let needed = compaction.needed(core.raft(), rules);
+        let input = compaction.next_piece(rules, needed);
+        // The core refuses this if a newer snapshot was installed.
+        suggest(core, now, input);
+    }
+
+    /// Repeats the offers that are due, and ends the transfers that have succeeded or must be given up.
+    fn tick_transfers(&mut self, core: &mut impl Core, now: Instant, out: &mut impl FnMut(Step)) {
         while let Some((id, index)) = self.find_arrived(core.raft()) {
             self.compaction.sent(id, Some(index), core.raft().commit());
             suggest(core, now, Input::SnapshotSent { id, arrived: true });
         }
-        while let Some(id) = self.repeat_offers(core.raft(), now, &mut out) {
+
+        while let Some(id) = self.repeat_offers(core.raft(), now, out) {
             self.compaction.sent(id, None, core.raft().commit());
             suggest(core, now, Input::SnapshotSent { id, arrived: false });
         }
@@ -182,15 +204,18 @@ impl Snapshotter {
 
     fn snapshot_due(&self, applied: Index) -> Option<Instant> {
         let log = &self.compaction.log;
+        // The state machine may not have restored an installed snapshot yet.
+        let can_take = self.taking == Taking::Idle && applied > log.snapshot();
+        if !can_take {
+            return None;
+        }
+
         let mut rules = self.rules;
         if self.needs_refresh {
             rules.entries = 1;
             rules.size_percent = 0;
         }
-
-        // The state machine may not have restored an installed snapshot yet.
-        let can_take = self.taking == Taking::Idle && applied > log.snapshot();
-        rules.due_at(log).filter(|_| can_take).map(|due| Instant(micros(due)))
+        rules.due_at(log).map(|due| Instant(micros(due)))
     }
 
     /// Takes the state machine's answer to [`Step::Freeze`].
@@ -248,10 +273,12 @@ impl Snapshotter {
         let SendSnapshot { id, to, .. } = *send;
         let term = send.message.term;
         let outgoing = Outgoing { id, to, term, state: Sending::Reading, served: None, offers: 0 };
+
         self.compaction.sending(id, to, raft.snapshot_id().index, outgoing);
         Step::Job(SnapshotWork::Open { id, commit: raft.commit() })
     }
 
+    /// Sends a part that a job has read, unless its transfer has ended meanwhile.
     fn send_part(
         &mut self,
         raft: &Raft,
@@ -287,19 +314,20 @@ impl Snapshotter {
         let outgoing = self.compaction.sends().find(|outgoing| outgoing.to == from)?;
         let Sending::Waiting { reader, .. } = &outgoing.state else { return None };
 
+        let info = reader.info();
+        let is_in_snapshot = index == info.snapshot.last.index.0 && offset < info.bytes;
         // Answering a duplicate would double every later part.
         let is_new = outgoing.served.is_none_or(|served| offset > served);
-        let info = reader.info();
-        if !is_new || info.snapshot.last.index.0 != index || offset >= info.bytes {
+        if !is_in_snapshot || !is_new {
             return None;
         }
 
         outgoing.served = Some(offset);
         outgoing.offers = 0;
-        let Sending::Waiting { reader, .. } = core::mem::replace(&mut outgoing.state, Sending::Reading)
-        else {
-            return None;
-        };
+
+        // The job takes the reader, and returns it with the part.
+        let previous = replace(&mut outgoing.state, Sending::Reading);
+        let Sending::Waiting { reader, .. } = previous else { return None };
         let max_bytes = raft.config().max_append_bytes;
         Some(Step::Job(SnapshotWork::Read { id: outgoing.id, reader, offset, max_bytes }))
     }
@@ -317,10 +345,16 @@ impl Snapshotter {
 
     /// Offers their snapshots again to the followers that are silent. Returns a transfer that must be given up.
     fn repeat_offers(&mut self, raft: &Raft, now: Instant, out: &mut impl FnMut(Step)) -> Option<SendId> {
-        for outgoing in
-            self.compaction.sends().filter(|outgoing| outgoing.deadline().is_some_and(|at| at <= now))
-        {
-            let Sending::Waiting { reader, until } = &mut outgoing.state else { return Some(outgoing.id) };
+        for outgoing in self.compaction.sends() {
+            let is_due = outgoing.deadline().is_some_and(|at| at <= now);
+            if !is_due {
+                continue;
+            }
+
+            let Sending::Waiting { reader, until } = &mut outgoing.state else {
+                // The snapshot could not be read, and the pause after that failure is over.
+                return Some(outgoing.id);
+            };
             if outgoing.offers >= MAX_OFFERS {
                 return Some(outgoing.id);
             }
@@ -328,6 +362,7 @@ impl Snapshotter {
             *until = now.plus(micros(raft.config().election_timeout));
             outgoing.offers = outgoing.offers.saturating_add(1);
             outgoing.served = None;
+
             let offer =
                 Chunk { term: outgoing.term, info: reader.info().clone(), offset: 0, data: Bytes::new() };
             out(Step::Send { to: outgoing.to, control: Control::Chunk(offer) });
@@ -339,26 +374,31 @@ impl Snapshotter {
 
     /// Takes a part of a leader's snapshot.
     pub(super) fn chunk(&mut self, raft: &Raft, from: NodeId, chunk: Chunk) -> Option<Step> {
-        // So every stored snapshot was committed in the node's durable term or earlier, and any leader that the node
-        // still follows has its entries. That allows installing a stored snapshot in place of an older offer.
-        if chunk.term != raft.term() || !raft.outbox.is_hard_state_durable() {
+        // Parts are accepted only in the current term, once that is durable. So every stored snapshot was committed in
+        // the node's durable term or earlier, and any leader that the node still follows has its entries. That allows
+        // installing a stored snapshot in place of an older offer.
+        let is_of_durable_term = chunk.term == raft.term() && raft.outbox.is_hard_state_durable();
+        if !is_of_durable_term {
             return None;
         }
 
         // The core needs no data if it has the last entry. It only acknowledges that.
         let last = chunk.info.snapshot.last;
-        if last.index <= raft.commit() || raft.term_at(last.index) == Some(last.term) {
+        let has_last_entry = last.index <= raft.commit() || raft.term_at(last.index) == Some(last.term);
+        if has_last_entry {
             return Some(install(from, chunk.term, chunk.info.snapshot));
         }
 
-        let Incoming::Idle(writer) = core::mem::replace(&mut self.incoming, Incoming::Staging) else {
-            return None;
-        };
+        // One job stages at a time. A part that arrives meanwhile is dropped, like one that the network has lost.
+        let previous = replace(&mut self.incoming, Incoming::Staging);
+        let Incoming::Idle(writer) = previous else { return None };
         Some(Step::Job(SnapshotWork::Stage { from, chunk, writer }))
     }
 
+    /// Takes the result of staging a part. Asks for the next part, or installs the snapshot if it is complete.
     fn staged(&mut self, from: NodeId, term: Term, progress: Result<Staged, StateError>) -> Option<Step> {
         self.incoming = Incoming::Idle(None);
+
         match progress {
             Ok(Staged::Partly(writer)) => {
                 let wanted = Wanted { index: writer.info.snapshot.last.index.0, offset: writer.staged() };
@@ -371,8 +411,13 @@ impl Snapshotter {
             }
             Err(error) => {
                 let why = format!("cannot receive a snapshot from node {from}: {}", chain(&*error));
-                let is_new = self.receive_error.replace(why.clone()).is_none_or(|reported| reported != why);
-                is_new.then_some(Step::Warn(why))
+                let was_reported = self.receive_error.as_ref() == Some(&why);
+                if was_reported {
+                    return None;
+                }
+
+                self.receive_error = Some(why.clone());
+                Some(Step::Warn(why))
             }
         }
     }
