@@ -15,7 +15,7 @@ use crate::{NodeId, StateError, Store};
 /// How many runs a store remembers. For older runs only the store's identity is compared.
 const MAX_RUNS: usize = 256;
 
-/// A [checkpoint](History::checkpoint) follows a commit after this delay. An idle node takes none.
+/// The run position [advances](History::checkpoint) this long after a commit. That of an idle node stays the same.
 pub const CHECKPOINT_DELAY: Duration = Duration::from_secs(5);
 
 /// A position in one store's history.
@@ -27,6 +27,7 @@ pub struct Position {
     /// How many runs came before this one.
     #[prost(uint64, tag = "2")]
     number: u64,
+    /// The run's random id. With a counter, a stale copy that restarts often enough would catch up.
     #[prost(fixed64, tag = "3")]
     pub(super) run: u64,
     /// Advances during a run, which exposes a copy that was taken while the node was running.
@@ -60,10 +61,13 @@ struct Origin {
 /// Why a store must not be used again.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 struct Fence {
+    /// The peer that revealed the mismatch.
     #[prost(uint64, tag = "1")]
     witness: u64,
+    /// Set for [`StateMismatch::Origin`].
     #[prost(bool, tag = "2")]
     origin: bool,
+    /// Set for [`StateMismatch::IncompleteLeader`]. With neither flag, the reason is [`StateMismatch::Lost`].
     #[prost(bool, tag = "3")]
     incomplete_leader: bool,
 }
@@ -75,7 +79,7 @@ struct Fence {
 /// 2. On each new connection, both nodes send their [`greeting`](History::greeting) and [`admit`](History::admit) the
 ///    other's. Step no message from a connection until that has succeeded.
 /// 3. Once an entry has committed, [`confirm`](History::confirm) it.
-/// 4. To also detect a copy of a running node, take a [`checkpoint`](History::checkpoint) some seconds after a commit, and
+/// 4. To also detect a copy of a running node, call [`checkpoint`](History::checkpoint) some seconds after a commit, and
 ///    send the new [`position`](History::position) to the peers, which [`advance`](History::advance) to it.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct History {
@@ -112,9 +116,13 @@ impl History {
                 "its run history is damaged ({error}). Keep this data and replace the node under a new id"
             )
         })?;
+
+        // The fence outlasts a restart. Otherwise a supervisor would restart the node until it met only peers that
+        // do not remember it.
         if let Some(why) = history.fenced(node) {
             return Err(why.into());
         }
+
         let origin = store.origin().map(|(group, fingerprint)| Origin { group: group.0, fingerprint });
         history.origin = origin.or(history.origin);
         Ok(Some(history))
@@ -142,13 +150,17 @@ impl History {
 
     /// Appends `run`, a random number, unless it is already the current run.
     pub fn begin(&mut self, run: u64) {
-        let (store, number) = match self.position() {
+        let position = match self.position() {
             Some(last) if last.run == run => return,
-            Some(last) => (last.store, last.number.saturating_add(1)),
-            None => (run, 0),
+            Some(last) => {
+                Position { store: last.store, number: last.number.saturating_add(1), run, checkpoint: 0 }
+            }
+            None => Position { store: run, number: 0, run, checkpoint: 0 },
         };
-        self.runs.push(Position { store, number, run, checkpoint: 0 });
-        self.runs.drain(..self.runs.len().saturating_sub(MAX_RUNS));
+        self.runs.push(position);
+
+        let excess = self.runs.len().saturating_sub(MAX_RUNS);
+        self.runs.drain(..excess);
     }
 
     /// Returns the current position, once a run has begun.
@@ -164,9 +176,10 @@ impl History {
         }
     }
 
-    /// Records a checkpoint of a peer's admitted run. Checkpoints may arrive late or out of order.
+    /// Records a position within a peer's admitted run. Positions may arrive late or out of order.
     pub fn advance(&mut self, peer: NodeId, position: Position) {
-        if let Some(seen) = self.peers.get_mut(&peer.0).filter(|seen| seen.run == position.run) {
+        let Some(seen) = self.peers.get_mut(&peer.0) else { return };
+        if seen.run == position.run {
             seen.checkpoint = seen.checkpoint.max(position.checkpoint);
         }
     }
@@ -199,12 +212,18 @@ impl History {
 
     /// Marks the store as unusable. The first reason is kept.
     pub fn fence(&mut self, why: StateMismatch) {
-        let (witness, origin, incomplete_leader) = match why {
-            StateMismatch::Lost { witness, .. } => (witness, false, false),
-            StateMismatch::Origin { witness, .. } => (witness, true, false),
-            StateMismatch::IncompleteLeader { leader, .. } => (leader, false, true),
+        let fence = match why {
+            StateMismatch::Lost { witness, .. } => {
+                Fence { witness: witness.0, origin: false, incomplete_leader: false }
+            }
+            StateMismatch::Origin { witness, .. } => {
+                Fence { witness: witness.0, origin: true, incomplete_leader: false }
+            }
+            StateMismatch::IncompleteLeader { leader, .. } => {
+                Fence { witness: leader.0, origin: false, incomplete_leader: true }
+            }
         };
-        self.fence.get_or_insert(Fence { witness: witness.0, origin, incomplete_leader });
+        self.fence.get_or_insert(fence);
     }
 
     /// Returns why `node`, the owner of this history, is fenced.
@@ -212,13 +231,15 @@ impl History {
     pub fn fenced(&self, node: NodeId) -> Option<StateMismatch> {
         let Fence { witness, origin, incomplete_leader } = self.fence?;
         let witness = NodeId(witness);
-        Some(if origin {
+
+        let why = if origin {
             StateMismatch::Origin { node, witness }
         } else if incomplete_leader {
             StateMismatch::IncompleteLeader { node, leader: witness }
         } else {
             StateMismatch::Lost { node, witness }
-        })
+        };
+        Some(why)
     }
 
     /// Checks a peer's greeting. Records the peer's position if both nodes are intact, and fences this node if
@@ -230,48 +251,73 @@ impl History {
         if let Some(why) = self.fenced(me).or_else(|| theirs.fenced(peer)) {
             return Err(why);
         }
-        // The peer is checked first, so that a node that lost state cannot fence an intact one. A greeting
-        // may be older than a checkpoint of the same run.
+
         let current = theirs.position();
-        let seen = self.peers.get(&peer.0).copied();
-        let same_run = seen.map(|seen| seen.run) == current.map(|current| current.run);
-        if !same_run && seen.is_some_and(|seen| !theirs.contains(seen)) {
+        let seen = self.seen(peer);
+        let is_same_run = seen.map(|seen| seen.run) == current.map(|current| current.run);
+
+        // The peer is checked first, so that a node that lost state cannot fence an intact one. Within one run it
+        // is not checked, because its greeting may be older than a position that it has sent since.
+        let has_peer_lost_state = !is_same_run && seen.is_some_and(|seen| !theirs.contains(seen));
+        if has_peer_lost_state {
             return Err(StateMismatch::Lost { node: peer, witness: me });
         }
-        if theirs.peers.get(&me.0).is_some_and(|seen| !self.contains(*seen)) {
+
+        let has_lost_state = theirs.seen(me).is_some_and(|seen| !self.contains(seen));
+        if has_lost_state {
             let why = StateMismatch::Lost { node: me, witness: peer };
             self.fence(why);
             return Err(why);
         }
+
         self.compare_origins(me, peer, theirs)?;
-        match current {
-            Some(current) if same_run => self.advance(peer, current),
-            current => self.peers.extend(current.map(|current| (peer.0, current))),
+
+        let Some(current) = current else { return Ok(()) };
+        if is_same_run {
+            self.advance(peer, current);
+        } else {
+            self.peers.insert(peer.0, current);
         }
         Ok(())
     }
 
+    /// Checks that both stores started from the same state, because log matching cannot tell two backups apart.
     fn compare_origins(&mut self, me: NodeId, peer: NodeId, theirs: &Self) -> Result<(), StateMismatch> {
-        match (self.origin, theirs.origin) {
-            (Some(own), Some(other)) if own.group == other.group && own != other => {
-                if self.confirmed || !theirs.confirmed {
-                    return Err(StateMismatch::Origin { node: peer, witness: me });
-                }
-                let why = StateMismatch::Origin { node: me, witness: peer };
-                self.fence(why);
-                return Err(why);
-            }
+        let Some(own) = self.origin else {
             // A node that joins later inherits the cluster's origin.
-            (None, origin) if theirs.confirmed => self.origin = origin,
-            _ => {}
+            if theirs.confirmed {
+                self.origin = theirs.origin;
+            }
+            return Ok(());
+        };
+
+        let is_conflict = theirs.origin.is_some_and(|other| other.group == own.group && other != own);
+        if !is_conflict {
+            return Ok(());
         }
-        Ok(())
+
+        // This node is fenced only if a quorum is known to share the peer's origin, and none to share its own.
+        let is_at_fault = theirs.confirmed && !self.confirmed;
+        if !is_at_fault {
+            return Err(StateMismatch::Origin { node: peer, witness: me });
+        }
+
+        let why = StateMismatch::Origin { node: me, witness: peer };
+        self.fence(why);
+        Err(why)
     }
 
+    /// Returns whether this store has reached `seen`, a position that a peer remembers of it.
     fn contains(&self, seen: Position) -> bool {
-        let forgotten =
+        // Of a run that is too old to be remembered, only the store is compared. A wiped store has another id.
+        let is_forgotten =
             self.runs.first().is_some_and(|own| own.store == seen.store && seen.number < own.number);
-        forgotten || self.runs.iter().any(|own| own.run == seen.run && own.checkpoint >= seen.checkpoint)
+        if is_forgotten {
+            return true;
+        }
+
+        // A copy that was taken during a run has that run's id, but an earlier position within it.
+        self.runs.iter().any(|own| own.run == seen.run && own.checkpoint >= seen.checkpoint)
     }
 }
 
