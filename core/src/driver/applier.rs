@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{Apply, GroupId, Index, Recovered, Run, Snapshot, Snapshots, StateError, StateMachine, Token};
 
-/// Such a state machine would go on with the wrong state.
+/// The error for a `restore` that ignores its snapshot. The state machine would continue with the wrong state.
 const UNREAD: &str = "`restore` returns without reading the snapshot";
 
 /// Work for the state machine: committed entries, a snapshot to take or restore, or cleanup.
@@ -32,7 +32,7 @@ pub enum MachineWork {
     Tidy,
 }
 
-/// The results that are not mere progress.
+/// The state machine's answer to [`MachineWork::Freeze`].
 #[derive(Debug)]
 pub(super) enum MachineResult {
     Frozen(FrozenState),
@@ -82,10 +82,13 @@ impl<M: StateMachine> Applier<M> {
     /// Does the work, and passes `reply` the result of each command that was proposed on this node. Pass the returned
     /// input to [`Driver::step`](super::Driver::step), also if the state machine has failed.
     pub fn run(&mut self, job: ApplyJob, reply: impl FnMut(Token, M::Reply)) -> Input {
-        let result = self.perform(job.0, reply).unwrap_or_else(|error| {
-            self.failure = Some(chain(&*error));
-            JobResult::Failed(Box::new(Error::StateMachine(error)))
-        });
+        let result = match self.perform(job.0, reply) {
+            Ok(result) => result,
+            Err(error) => {
+                self.failure = Some(chain(&*error));
+                JobResult::Failed(Box::new(Error::StateMachine(error)))
+            }
+        };
         result.into_input(self.run)
     }
 
@@ -120,25 +123,36 @@ impl<M: StateMachine> Applier<M> {
                 restore(&mut self.machine, &snapshot, reader)?;
                 self.at = *snapshot;
             }
-            MachineWork::Freeze => return Ok(JobResult::Machine(Box::new(self.freeze()?))),
-            MachineWork::Tidy if self.machine.is_tidy() => {}
-            MachineWork::Tidy => self.machine.tidy(),
+            MachineWork::Freeze => {
+                let result = self.freeze()?;
+                return Ok(JobResult::Machine(Box::new(result)));
+            }
+            MachineWork::Tidy => {
+                if !self.machine.is_tidy() {
+                    self.machine.tidy();
+                }
+            }
         }
+
         Ok(JobResult::Applied { up_to: self.applied(), is_tidy: self.machine.is_tidy() })
     }
 
     fn apply(&mut self, apply: &Apply, mut reply: impl FnMut(Token, M::Reply)) -> Result<(), StateError> {
         let next = self.applied().next();
-        if let Some(first) = apply.entries.first().map(Run::first).filter(|first| *first != next) {
+        if let Some(first) = apply.entries.first().map(Run::first)
+            && first != next
+        {
             let why = format!(
                 "it was given entry {first} instead of {next}; run each `ApplyJob` once, and in order"
             );
             return Err(why.into());
         }
 
+        // The index and token of each command that was proposed on this node, in log order.
         let indexes = |first: Index| (first.0..).map(Index);
         let mut proposed =
             apply.done.iter().flat_map(|done| indexes(done.first).zip(done.tokens.iter())).peekable();
+
         for entry in apply.entries.iter().flat_map(Run::entries) {
             let token = proposed.next_if(|(index, _)| *index == entry.id.index).map(|(_, token)| token);
             let result = apply_entry(&mut self.machine, &entry, &mut self.at.membership, token.is_some())
@@ -149,20 +163,20 @@ impl<M: StateMachine> Applier<M> {
                 reply(token, result);
             }
         }
+
         self.machine.flush()
     }
 
     fn freeze(&mut self) -> Result<MachineResult, StateError> {
         // A state machine with checkpoints can freeze only the state of one.
         if self.machine.checkpoint_data().is_some() {
-            let Some(checkpoint) = self.machine.begin_checkpoint(self.at.last, Vec::new())? else {
-                return Ok(MachineResult::Postponed);
-            };
-            checkpoint()?;
+            let pending = self.machine.begin_checkpoint(self.at.last, Vec::new())?;
+            let Some(finish_checkpoint) = pending else { return Ok(MachineResult::Postponed) };
+            finish_checkpoint()?;
         }
 
-        let frozen = self.machine.freeze().map(|frozen| FrozenState { at: self.at.clone(), frozen });
-        Ok(frozen.map_or(MachineResult::Unsupported, MachineResult::Frozen))
+        let Some(frozen) = self.machine.freeze() else { return Ok(MachineResult::Unsupported) };
+        Ok(MachineResult::Frozen(FrozenState { at: self.at.clone(), frozen }))
     }
 }
 
@@ -173,7 +187,8 @@ pub(super) fn open_local(
     recovered: &Recovered,
 ) -> Result<Option<Reader>, Error> {
     let Some(snapshot) = &recovered.snapshot else { return Ok(None) };
-    Ok(snapshots.open(group, snapshot.last).map_err(Error::store)?.map(Reader::new))
+    let reader = snapshots.open(group, snapshot.last).map_err(Error::store)?;
+    Ok(reader.map(Reader::new))
 }
 
 /// Restores a state machine that has nothing of its own, and returns its position.
@@ -188,16 +203,23 @@ fn restore_local<M: StateMachine>(
     }
 
     if machine.checkpoint_data().is_none() {
-        let cannot = |why: &str| {
-            format!("it takes snapshots, but cannot restore them ({why}); implement or fix `restore`")
-        };
-        match check_restore(machine, serialize, M::restore)? {
-            RestoreCheck::Passed | RestoreCheck::Rejected(_) => {}
-            RestoreCheck::Unread => return Err(cannot(UNREAD).into()),
-            RestoreCheck::Unsupported(why) => return Err(cannot(&chain(&*why)).into()),
-        }
+        require_restore(machine)?;
     }
     Ok(Snapshot { last: recovered.base, membership: recovered.base_membership.clone() })
+}
+
+/// Fails if a new state machine takes snapshots that it cannot restore, because they would replace the log.
+fn require_restore<M: StateMachine>(machine: &mut M) -> Result<(), StateError> {
+    let cannot = |why: &str| {
+        format!("it takes snapshots, but cannot restore them ({why}); implement or fix `restore`")
+    };
+
+    match check_restore(machine, serialize, M::restore)? {
+        // A state machine that rejects the snapshot may merely be refusing an empty state.
+        RestoreCheck::Passed | RestoreCheck::Rejected(_) => Ok(()),
+        RestoreCheck::Unread => Err(cannot(UNREAD).into()),
+        RestoreCheck::Unsupported(why) => Err(cannot(&chain(&*why)).into()),
+    }
 }
 
 fn restore(
@@ -209,13 +231,14 @@ fn restore(
 
     let mut reader = reader.ok_or_else(|| failed("the store does not have it"))?;
     if reader.info().is_marker() {
-        return Err(
-            failed("it only refers to the state machine's own storage, which lacks that entry").into()
-        );
+        let why = "it only refers to the state machine's own storage, which lacks that entry";
+        return Err(failed(why).into());
     }
+
     machine.restore(&mut reader).map_err(|error| failed(&chain(&*error)))?;
     if reader.is_unread() {
         return Err(failed(UNREAD).into());
     }
+
     machine.flush()
 }

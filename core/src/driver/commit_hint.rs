@@ -6,10 +6,14 @@ use crate::{Index, Instant};
 /// follows a burst of writes covers the burst's last hint.
 const DELAY: u64 = 20_000;
 
+/// The commit index that the store should have, and when to send it.
 #[derive(Debug)]
 pub(super) struct CommitHint {
+    /// See [`CommitHint::index`].
     known: Index,
+    /// The last hint that the store was given.
     sent: Index,
+    /// When the hint goes to the store alone, unless a write has carried it by then.
     due: Option<Instant>,
 }
 
@@ -40,12 +44,19 @@ impl CommitHint {
     /// Takes the hint if the store does not have it yet. The deadline stays, which saves a timer update for
     /// every write.
     pub(super) fn take(&mut self) -> Option<Index> {
-        (core::mem::replace(&mut self.sent, self.known) < self.known).then_some(self.known)
+        let is_new = self.sent < self.known;
+        self.sent = self.known;
+        is_new.then_some(self.known)
     }
 
     /// Takes the hint if no write has carried it in time.
     pub(super) fn take_due(&mut self, now: Instant) -> Option<Index> {
-        self.due.take_if(|due| *due <= now)?;
+        let is_due = self.due.is_some_and(|due| due <= now);
+        if !is_due {
+            return None;
+        }
+
+        self.due = None;
         self.take()
     }
 }

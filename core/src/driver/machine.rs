@@ -31,7 +31,11 @@ pub fn apply_entry<M: StateMachine>(
             }
         }
     }
-    machine.apply_error().map_or(Ok(reply), Err)
+
+    match machine.apply_error() {
+        Some(error) => Err(error),
+        None => Ok(reply),
+    }
 }
 
 /// Returns the position of a state machine whose own storage has `applied`, if the log continues from there.
@@ -39,16 +43,21 @@ pub fn apply_entry<M: StateMachine>(
 /// # Errors
 /// The log's last entry, if the state belongs to another log.
 pub fn resume_point(recovered: &Recovered, applied: LogId) -> Result<Option<Snapshot>, LogId> {
-    if applied.index == Index(0) || applied.index < recovered.base.index {
+    let is_empty = applied.index == Index(0);
+    let is_behind_log = applied.index < recovered.base.index;
+    if is_empty || is_behind_log {
         return Ok(None);
     }
-    if term_at(recovered, applied.index) != Some(applied.term) {
+
+    // Logs that have an entry with the same index and term are identical up to that entry (§5.3).
+    let is_in_log = term_at(recovered, applied.index) == Some(applied.term);
+    if !is_in_log {
         let term = recovered.terms.last().map_or(recovered.base.term, |start| start.term);
         return Err(LogId::new(term, recovered.last));
     }
 
-    let before = recovered.memberships.iter().rev().find(|(index, _)| *index <= applied.index);
-    let membership = before.map_or(&recovered.base_membership, |(_, membership)| membership);
+    let last_change = recovered.memberships.iter().rev().find(|(index, _)| *index <= applied.index);
+    let membership = last_change.map_or(&recovered.base_membership, |(_, membership)| membership);
     Ok(Some(Snapshot { last: applied, membership: membership.clone() }))
 }
 
@@ -56,8 +65,12 @@ fn term_at(recovered: &Recovered, index: Index) -> Option<Term> {
     if index == recovered.base.index {
         return Some(recovered.base.term);
     }
-    let before = recovered.terms.iter().rev().find(|start| start.first <= index);
-    before.filter(|_| index <= recovered.last).map(|start| start.term)
+    if index > recovered.last {
+        return None;
+    }
+
+    let start = recovered.terms.iter().rev().find(|start| start.first <= index)?;
+    Some(start.term)
 }
 
 /// The result of [`check_restore`].
@@ -87,8 +100,10 @@ pub fn check_restore<M>(
     restore: impl FnOnce(&mut M, &mut dyn Source) -> Result<(), StateError>,
 ) -> Result<RestoreCheck, StateError> {
     let Some(snapshot) = serialize(machine) else { return Ok(RestoreCheck::Passed) };
+
     let mut source = Probe { rest: &snapshot, was_read: false };
-    let Err(error) = restore(machine, &mut source) else {
+    let result = restore(machine, &mut source);
+    let Err(error) = result else {
         let is_read = source.was_read || snapshot.is_empty();
         return Ok(if is_read { RestoreCheck::Passed } else { RestoreCheck::Unread });
     };
@@ -96,22 +111,27 @@ pub fn check_restore<M>(
     if error.is::<RestoreUnsupported>() {
         return Ok(RestoreCheck::Unsupported(error));
     }
-    if serialize(machine).as_ref() != Some(&snapshot) {
+
+    let has_changed = serialize(machine).as_ref() != Some(&snapshot);
+    if has_changed {
         let why = super::error::chain(&*error);
         let text =
             format!("`restore` failed on a snapshot of the initial state and changed that state: {why}");
         return Err(text.into());
     }
+
     Ok(if source.was_read { RestoreCheck::Rejected(error) } else { RestoreCheck::Unsupported(error) })
 }
 
 /// Returns a snapshot of `machine`. Failures are ignored here, because taking a real snapshot reports them.
 pub fn serialize(machine: &impl StateMachine) -> Option<Vec<u8>> {
+    let frozen = machine.freeze()?;
     let mut bytes = Vec::new();
-    machine.freeze()?.write(&mut bytes).ok()?;
+    frozen.write(&mut bytes).ok()?;
     Some(bytes)
 }
 
+/// A snapshot in memory that records whether it was read.
 struct Probe<'a> {
     rest: &'a [u8],
     was_read: bool,

@@ -7,6 +7,7 @@ use alloc::collections::BTreeMap;
 
 use crate::{Body, Index, Instant, Message, NodeId, Raft};
 
+/// The followers that have rejected an append at an index that they had acknowledged.
 #[derive(Debug, Default)]
 pub(super) struct Regressions(BTreeMap<NodeId, Suspect>);
 
@@ -23,9 +24,11 @@ impl Regressions {
     #[inline]
     #[expect(clippy::wildcard_enum_match_arm, reason = "only replies show a follower's log")]
     pub(super) fn observe(&mut self, raft: &Raft, from: NodeId, message: &Message, now: Instant) {
-        let holds = match message.body {
+        let held_up_to = match message.body {
             Body::Conflict { prev, .. } if message.term == raft.term() => {
-                if raft.progress().any(|peer| peer.id == from && prev <= peer.match_index) {
+                let was_acknowledged =
+                    raft.progress().any(|peer| peer.id == from && prev <= peer.match_index);
+                if was_acknowledged {
                     let wait = super::micros(raft.config().election_timeout);
                     self.0.entry(from).or_insert(Suspect { missing: prev, due: Some(now.plus(wait)) });
                 }
@@ -36,7 +39,10 @@ impl Regressions {
             Body::HeartbeatReply { .. } => raft.commit(),
             _ => return,
         };
-        if self.0.get(&from).is_some_and(|suspect| suspect.missing <= holds) {
+
+        // The follower has the entry, so its rejection may only have been delayed.
+        let is_cleared = self.0.get(&from).is_some_and(|suspect| suspect.missing <= held_up_to);
+        if is_cleared {
             self.0.remove(&from);
         }
     }
@@ -52,8 +58,13 @@ impl Regressions {
 
     /// Takes a follower to report, with the index that it lacks.
     pub(super) fn take_due(&mut self, now: Instant) -> Option<(NodeId, Index)> {
-        self.0.iter_mut().find_map(|(peer, suspect)| {
-            suspect.due.take_if(|due| *due <= now).map(|_| (*peer, suspect.missing))
-        })
+        for (peer, suspect) in &mut self.0 {
+            let is_due = suspect.due.is_some_and(|due| due <= now);
+            if is_due {
+                suspect.due = None;
+                return Some((*peer, suspect.missing));
+            }
+        }
+        None
     }
 }

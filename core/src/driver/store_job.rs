@@ -31,6 +31,7 @@ pub struct StoreWork {
     pub(super) has_other_work: bool,
     /// The new history.
     pub metadata: Option<Vec<u8>>,
+    /// Whether the store is to [settle](Store::settle) after the writes.
     pub(super) settles: bool,
     /// The reads of the log.
     pub loads: Vec<Load>,
@@ -77,6 +78,7 @@ impl StoreWork {
         if let Some(hint) = self.hint {
             store.set_commit_hint(self.group, hint);
         }
+
         let committed = match &self.metadata {
             Some(metadata) => store.commit_with_metadata(&self.writes, metadata),
             None if self.writes.is_empty() => Ok(()),
@@ -103,10 +105,11 @@ impl StoreWork {
             Rebase::Install(snapshot) => Some(snapshot.last),
             Rebase::Compact(_) => None,
         });
-        if let Some(last) = installed {
-            self.installed = store.snapshots().open(self.group, last).map_err(Error::store)?.map(Reader::new);
-            self.has_other_work = true;
-        }
+        let Some(last) = installed else { return Ok(()) };
+
+        let reader = store.snapshots().open(self.group, last).map_err(Error::store)?;
+        self.installed = reader.map(Reader::new);
+        self.has_other_work = true;
         Ok(())
     }
 
@@ -162,7 +165,8 @@ impl StoreQueue {
 
     /// Makes the store settle if it has been idle for long enough.
     pub(super) fn tick(&mut self, now: Instant) {
-        if self.deadline().is_some_and(|at| at <= now) {
+        let is_idle = self.deadline().is_some_and(|at| at <= now);
+        if is_idle {
             self.written_at = None;
             self.other_work().settles = true;
         }
@@ -182,10 +186,15 @@ impl StoreQueue {
     /// Returns all collected work as a job, unless one is running.
     #[inline(always)]
     pub(super) fn take_job(&mut self) -> Option<StoreJob> {
-        if self.next.writes.is_empty() && !self.next.has_other_work {
+        let has_work = !self.next.writes.is_empty() || self.next.has_other_work;
+        if !has_work {
             return None;
         }
-        Some(StoreJob(replace(&mut self.next, self.spare.take()?)))
+
+        // There is no spare while a job runs, or once the queue is closed.
+        let spare = self.spare.take()?;
+        let work = replace(&mut self.next, spare);
+        Some(StoreJob(work))
     }
 
     /// Notes that a job has made writes durable.
