@@ -3,7 +3,6 @@
 
 use std::{
     collections::BTreeSet,
-    mem,
     sync::{Arc, Mutex, MutexGuard, Once, Weak},
     time::Duration,
 };
@@ -32,6 +31,7 @@ pub(crate) struct DivergenceDetector {
     meter: Arc<Meter>,
     found: Findings,
     state: Mutex<State>,
+    /// Limits the warning about a missing hash to one.
     warned: Once,
 }
 
@@ -64,9 +64,13 @@ impl DivergenceDetector {
         found: Findings,
     ) -> Arc<Self> {
         let comparison = Comparison::new(host.id, origin, members.iter().copied());
-        let others = others(host.id, members);
-        let (busy, behind) = (BTreeSet::new(), BTreeSet::new());
-        let state = Mutex::new(State { comparison, others, busy, behind, stopped: false });
+        let state = Mutex::new(State {
+            comparison,
+            others: others(host.id, members),
+            busy: BTreeSet::new(),
+            behind: BTreeSet::new(),
+            stopped: false,
+        });
         Arc::new(Self { group, stride, host, meter, found, state, warned: Once::new() })
     }
 
@@ -78,28 +82,29 @@ impl DivergenceDetector {
     /// Hashes `machine`, which has applied `index`, and compares it with the other replicas.
     pub(crate) fn hash(self: &Arc<Self>, machine: &AnyMachine, index: Index) {
         match machine.state_hash() {
-            Some(hash) => self.own(index, hash),
-            None if machine.is_tidy() => self.missing_hash(index),
+            Some(hash) => self.compare_and_report(index, hash),
+            None if machine.is_tidy() => self.warn_of_missing_hash(index),
             // The hash may be unavailable until deferred cleanup is done.
             None => {}
         }
     }
 
     /// Compares the local `hash` at `index` and reports it to all peers. Never blocks.
-    fn own(self: &Arc<Self>, index: Index, hash: u64) {
+    fn compare_and_report(self: &Arc<Self>, index: Index, hash: u64) {
         let mut state = lock(&self.state);
         let found = state.comparison.own(index, hash);
         let idle = state.mark_all_behind();
         self.publish(state, &found);
+
         if self.host.transport.is_some() {
             for to in idle {
-                drop(self.host.runtime.spawn(send(Arc::downgrade(self), to)));
+                let _detached = self.host.runtime.spawn(send_reports(Arc::downgrade(self), to));
             }
         }
     }
 
     /// Warns, the first time only, that the state machine had no hash to compare at `index`.
-    fn missing_hash(&self, index: Index) {
+    fn warn_of_missing_hash(&self, index: Index) {
         self.warned.call_once(|| {
             warn!(
                 node = %self.host.id, group = %self.group, %index,
@@ -131,26 +136,29 @@ impl DivergenceDetector {
 
     /// Handles a peer's [report](Report::is_report), and returns the response.
     pub(crate) fn take(&self, from: NodeId, request: &[u8]) -> Bytes {
-        match Report::decode(request) {
-            Ok(report) => {
-                let mut state = lock(&self.state);
-                let found = state.comparison.report(from, &report);
-                self.publish(state, found.as_slice());
-                accepted()
-            }
+        let report = match Report::decode(request) {
+            Ok(report) => report,
             Err(error) => {
-                let (node, group) = (self.host.id, self.group);
-                warn!(%node, %group, %from, %error, "report refused");
+                let node = self.host.id;
+                warn!(%node, group = %self.group, %from, %error, "report refused");
                 let why = format!("node {node} can't read the report: {error}");
-                forward::encode_answer(Err(Refusal::Other(why)))
+                return forward::encode_answer(Err(Refusal::Other(why)));
             }
-        }
+        };
+
+        let mut state = lock(&self.state);
+        let found = state.comparison.report(from, &report);
+        self.publish(state, found.as_slice());
+        accepted()
     }
 
-    /// Publishes new divergences, and updates to earlier ones.
+    /// Publishes new divergences, and updates to earlier ones. Releases the lock before it logs them.
     fn publish(&self, state: MutexGuard<'_, State>, found: &[Divergence]) {
         // Count first, so that a watcher sees the metric already updated.
-        found.iter().for_each(|_| self.meter.diverged());
+        for _ in found {
+            self.meter.diverged();
+        }
+
         let all = state.comparison.divergences();
         if !all.is_empty() {
             self.found.divergences.send_if_modified(|published| {
@@ -161,9 +169,15 @@ impl DivergenceDetector {
                 changed
             });
         }
+
         let agreement = state.comparison.agreement();
-        self.found.agreement.send_if_modified(|published| mem::replace(published, agreement) != agreement);
+        self.found.agreement.send_if_modified(|published| {
+            let changed = *published != agreement;
+            *published = agreement;
+            changed
+        });
         drop(state);
+
         for divergence in found {
             let Divergence { node: other, last_equal, first_different, ours, theirs, minority } = divergence;
             error!(
@@ -175,37 +189,48 @@ impl DivergenceDetector {
     }
 
     /// Starts sending the newest report to `to`. Returns `None` if that peer is up to date.
-    fn next(&self, to: NodeId) -> Option<BoxFuture<Result<Bytes, ForwardError>>> {
+    fn send_next(&self, to: NodeId) -> Option<BoxFuture<Result<Bytes, ForwardError>>> {
         let mut state = lock(&self.state);
-        let transport = self.host.transport.as_ref().filter(|_| !state.stopped);
-        if let Some(transport) = transport
-            && state.behind.remove(&to)
-        {
-            let report = state.comparison.to_send().encode();
-            drop(state);
-            return Some(transport.forward(self.group, to, report));
-        }
-        state.busy.remove(&to);
-        None
+        let should_send = !state.stopped && state.behind.contains(&to);
+        let Some(transport) = self.host.transport.as_ref().filter(|_| should_send) else {
+            // The peer's task ends, so the next hash must start another.
+            state.busy.remove(&to);
+            return None;
+        };
+
+        state.behind.remove(&to);
+        let report = state.comparison.to_send().encode();
+        drop(state);
+
+        Some(transport.forward(self.group, to, report))
     }
 }
 
 impl State {
-    /// Marks all peers as needing the newest report. Returns those with no send in progress.
+    /// Marks all peers as needing the newest report. Returns those with no send in progress, which now count as busy.
     fn mark_all_behind(&mut self) -> Vec<NodeId> {
-        let Self { others, busy, behind, stopped, .. } = self;
-        if *stopped {
+        if self.stopped {
             return Vec::new();
         }
-        behind.clone_from(&others.iter().copied().collect());
-        others.iter().copied().filter(|other| busy.insert(*other)).collect()
+
+        self.behind = self.others.iter().copied().collect();
+
+        let mut idle = Vec::new();
+        for &peer in &self.others {
+            let was_idle = self.busy.insert(peer);
+            if was_idle {
+                idle.push(peer);
+            }
+        }
+        idle
     }
 }
 
 /// Sends reports to one peer until it has the newest. Does not keep the detector alive while waiting.
-async fn send(detector: Weak<DivergenceDetector>, to: NodeId) {
-    while let Some(sending) = detector.upgrade().and_then(|detector| detector.next(to)) {
-        let _whatever_became_of_it = timeout(SEND_TIMEOUT, sending).await;
+async fn send_reports(detector: Weak<DivergenceDetector>, to: NodeId) {
+    while let Some(sending) = detector.upgrade().and_then(|detector| detector.send_next(to)) {
+        // A failure is not retried, because the next report repeats these hashes.
+        let _outcome = timeout(SEND_TIMEOUT, sending).await;
     }
 }
 

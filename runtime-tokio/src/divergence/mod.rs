@@ -18,7 +18,7 @@ mod detector;
 mod tests;
 mod wire;
 
-use std::{collections::BTreeMap, fmt, iter, num::NonZeroU64};
+use std::{collections::BTreeMap, fmt, num::NonZeroU64};
 
 use quorate_core::{Incarnation, Index, NodeId};
 
@@ -43,8 +43,8 @@ impl Stride {
 
     /// Returns the first index at or after `from` at which applying must pause for a hash.
     pub(crate) const fn next(self, from: Index) -> Index {
-        let rest = from.0 % self.0.get();
-        if rest == 0 { from } else { from.plus(self.0.get() - rest) }
+        let remainder = from.0 % self.0.get();
+        if remainder == 0 { from } else { from.plus(self.0.get() - remainder) }
     }
 }
 
@@ -86,6 +86,7 @@ impl fmt::Display for Divergence {
             "the state diverged from node {node}'s after entry {last_equal} and by entry {first_different} \
              (local hash {ours:016x}, peer hash {theirs:016x})"
         )?;
+
         match minority.as_slice() {
             [] => Ok(()),
             [one] => write!(f, "; only node {one} differs from the majority"),
@@ -118,15 +119,16 @@ pub(crate) struct Comparison {
     agreement: Agreement,
 }
 
+/// What is known of one replica's state.
 #[derive(Default, Debug)]
 struct Replica {
     origin: Origin,
     /// The replica's latest hashes, by index.
     hashes: BTreeMap<Index, u64>,
     /// For a peer, the last index at which it matched this replica.
-    equal: Index,
+    last_equal: Index,
     /// For a peer, whether its divergence was reported.
-    alarmed: bool,
+    is_reported: bool,
 }
 
 impl Comparison {
@@ -141,9 +143,13 @@ impl Comparison {
 
     /// Updates the members. Reports from other nodes are ignored.
     pub(crate) fn members(&mut self, members: impl IntoIterator<Item = NodeId>) {
-        let mut before = std::mem::take(&mut self.peers);
-        let others = members.into_iter().filter(|id| *id != self.me);
-        self.peers = others.map(|id| (id, before.remove(&id).unwrap_or_default())).collect();
+        let mut previous = std::mem::take(&mut self.peers);
+        for id in members {
+            if id != self.me {
+                let replica = previous.remove(&id).unwrap_or_default();
+                self.peers.insert(id, replica);
+            }
+        }
     }
 
     /// Resets this replica's history after a restore from a snapshot. It may then diverge again.
@@ -151,18 +157,27 @@ impl Comparison {
         let origin = Origin { restored: to, ..self.own.origin };
         self.own = Replica { origin, ..Replica::default() };
         self.agreement = Agreement::default();
+
         for peer in self.peers.values_mut() {
-            (peer.equal, peer.alarmed) = (Index(0), false);
+            peer.last_equal = Index(0);
+            peer.is_reported = false;
         }
     }
 
     /// Records the local `hash` at `index`. Returns the divergences that this reveals.
     pub(crate) fn own(&mut self, index: Index, hash: u64) -> Vec<Divergence> {
-        self.own.keep(index, hash);
-        self.tally(index);
+        self.own.record(index, hash);
+        self.update_agreement(index);
+
         let peers: Vec<_> = self.peers.keys().copied().collect();
-        let found: Vec<_> = peers.into_iter().filter_map(|peer| self.compare(peer, index)).collect();
-        self.judge();
+        let mut found = Vec::new();
+        for peer in peers {
+            if let Some(at) = self.compare(peer, index) {
+                found.push(at);
+            }
+        }
+
+        self.update_minorities();
         found.into_iter().map(|at| self.divergences[at].clone()).collect()
     }
 
@@ -184,16 +199,20 @@ impl Comparison {
         if report.origin > peer.origin {
             *peer = Replica { origin: report.origin, ..Replica::default() };
         }
+
         let mut found = None;
-        for (index, hash) in &report.hashes {
+        for &(index, hash) in &report.hashes {
             if let Some(peer) = self.peers.get_mut(&node) {
-                peer.keep(*index, *hash);
+                peer.record(index, hash);
             }
-            self.tally(*index);
-            found = found.or(self.compare(node, *index));
+            self.update_agreement(index);
+
+            let divergence = self.compare(node, index);
+            found = found.or(divergence);
         }
+
         // A third replica's report may show which of two is wrong.
-        self.judge();
+        self.update_minorities();
         found.map(|at| self.divergences[at].clone())
     }
 
@@ -207,12 +226,14 @@ impl Comparison {
     }
 
     /// Counts the hashes at `index`, and updates the agreement.
-    fn tally(&mut self, index: Index) {
+    fn update_agreement(&mut self, index: Index) {
         let Some(ours) = self.own.hashes.get(&index) else { return };
         let theirs = self.peers.values().filter_map(|peer| peer.hashes.get(&index));
         let hashes: Vec<&u64> = theirs.chain([ours]).collect();
+
         let members = self.peers.len() + 1;
         let has_majority = |hash: &u64| hashes.iter().filter(|other| **other == hash).count() * 2 > members;
+
         let Agreement { confirmed, disputed, outvoted } = &mut self.agreement;
         if hashes.iter().any(|hash| *hash != ours) {
             *disputed = index.max(*disputed);
@@ -224,59 +245,89 @@ impl Comparison {
         }
     }
 
-    /// Compares with `node` at `index`, and returns the position of any divergence found.
+    /// Compares with `node` at `index`, and returns the position in `divergences` of any new divergence.
     fn compare(&mut self, node: NodeId, index: Index) -> Option<usize> {
         let ours = *self.own.hashes.get(&index)?;
         let peer = self.peers.get_mut(&node)?;
         let theirs = *peer.hashes.get(&index)?;
+
         if ours == theirs {
-            peer.equal = peer.equal.max(index);
+            peer.last_equal = peer.last_equal.max(index);
             return None;
         }
-        if std::mem::replace(&mut peer.alarmed, true) {
+        if peer.is_reported {
             return None;
         }
-        let last_equal = if peer.equal < index { peer.equal } else { Index(0) };
+        peer.is_reported = true;
+
+        // A match at this index or a later one does not show when this difference began.
+        let last_equal = if peer.last_equal < index { peer.last_equal } else { Index(0) };
         let divergence =
             Divergence { node, last_equal, first_different: index, ours, theirs, minority: Vec::new() };
-        self.divergences.retain(|before| before.node != node);
+
+        self.divergences.retain(|earlier| earlier.node != node);
         self.divergences.push(divergence);
         Some(self.divergences.len() - 1)
     }
 
     /// Determines the minority of each divergence that has none yet.
-    fn judge(&mut self) {
-        let Self { me, peers, divergences, own, .. } = self;
-        for divergence in divergences.iter_mut().filter(|divergence| divergence.minority.is_empty()) {
-            let Divergence { node, first_different, ours, theirs, .. } = *divergence;
-            // A node that has been removed has no vote.
-            if !peers.contains_key(&node) {
-                continue;
-            }
-            // Other replicas may have no hash at exactly that index.
-            let later = own.hashes.range(first_different..).filter_map(|(at, ours)| {
-                let theirs = peers.get(&node)?.hashes.get(at)?;
-                (ours != theirs).then_some((*at, *ours, *theirs))
-            });
-            // The first differing hashes are remembered even after they leave the history.
-            for (at, ours, theirs) in iter::once((first_different, ours, theirs)).chain(later) {
-                let mut said = BTreeMap::from([(*me, ours)]);
-                said.extend(peers.iter().filter_map(|(id, peer)| Some((*id, *peer.hashes.get(&at)?))));
-                said.insert(node, theirs);
-                let members = peers.len() + 1;
-                let holders = |hash: u64| said.values().filter(|said| **said == hash).count();
-                if let Some(majority) = said.values().copied().find(|hash| holders(*hash) * 2 > members) {
-                    let others = said.iter().filter(|(_, hash)| **hash != majority);
-                    divergence.minority = others.map(|(id, _)| *id).collect();
-                    break;
-                }
+    fn update_minorities(&mut self) {
+        for at in 0..self.divergences.len() {
+            let divergence = &self.divergences[at];
+            if divergence.minority.is_empty()
+                && let Some(minority) = self.find_minority(divergence)
+            {
+                self.divergences[at].minority = minority;
             }
         }
+    }
+
+    /// Returns the minority at the first index where the two replicas differ and a majority is known.
+    fn find_minority(&self, divergence: &Divergence) -> Option<Vec<NodeId>> {
+        let Divergence { node, first_different, ours, theirs, .. } = *divergence;
+        // A node that has been removed has no vote.
+        let peer = self.peers.get(&node)?;
+
+        // The first differing hashes are remembered even after they leave the history.
+        if let Some(minority) = self.minority_at(first_different, ours, node, theirs) {
+            return Some(minority);
+        }
+
+        // Other replicas may have no hash at exactly that index.
+        for (&index, &ours) in self.own.hashes.range(first_different..) {
+            if let Some(&theirs) = peer.hashes.get(&index)
+                && theirs != ours
+                && let Some(minority) = self.minority_at(index, ours, node, theirs)
+            {
+                return Some(minority);
+            }
+        }
+        None
+    }
+
+    /// Returns the replicas that differ from the majority at `index`, where this one has the hash `ours` and `node`
+    /// has `theirs`. Returns `None` if no hash is known to have a majority.
+    fn minority_at(&self, index: Index, ours: u64, node: NodeId, theirs: u64) -> Option<Vec<NodeId>> {
+        let mut hashes = BTreeMap::from([(self.me, ours)]);
+        for (&id, peer) in &self.peers {
+            if let Some(&hash) = peer.hashes.get(&index) {
+                hashes.insert(id, hash);
+            }
+        }
+        hashes.insert(node, theirs);
+
+        let members = self.peers.len() + 1;
+        let has_majority = |hash: &u64| hashes.values().filter(|other| *other == hash).count() * 2 > members;
+        let majority = hashes.values().copied().find(has_majority)?;
+
+        let minority = hashes.iter().filter(|(_, hash)| **hash != majority);
+        Some(minority.map(|(id, _)| *id).collect())
     }
 }
 
 impl Replica {
-    fn keep(&mut self, index: Index, hash: u64) {
+    /// Adds a hash, and drops the oldest beyond [`KEPT`].
+    fn record(&mut self, index: Index, hash: u64) {
         self.hashes.insert(index, hash);
         while self.hashes.len() > KEPT {
             self.hashes.pop_first();

@@ -14,6 +14,9 @@ use crate::transport::forward::{Kind, VERSION};
 /// The bytes before the hashes: incarnation, snapshot index and count.
 const HEADER: usize = 8 + 8 + 1;
 
+/// The bytes of one index and its hash.
+const PAIR: usize = 8 + 8;
+
 /// A replica's recent state hashes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Report {
@@ -43,11 +46,13 @@ impl Report {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(2 + HEADER + self.hashes.len() * 16);
+        let mut out = BytesMut::with_capacity(2 + HEADER + self.hashes.len() * PAIR);
         out.put_slice(&Kind::Report.head());
         out.put_u64_le(self.origin.incarnation.0);
         out.put_u64_le(self.origin.restored.0);
-        let hashes = &self.hashes[self.hashes.len().saturating_sub(REPEATED)..];
+
+        let skip = self.hashes.len().saturating_sub(REPEATED);
+        let hashes = &self.hashes[skip..];
         out.put_u8(hashes.len() as u8);
         for (index, hash) in hashes {
             out.put_u64_le(index.0);
@@ -61,20 +66,28 @@ impl Report {
         if rest.len() < HEADER {
             return Err(ReportError::Length);
         }
-        let origin =
-            Origin { incarnation: Incarnation(rest.get_u64_le()), restored: Index(rest.get_u64_le()) };
+
+        let incarnation = Incarnation(rest.get_u64_le());
+        let restored = Index(rest.get_u64_le());
         let count = usize::from(rest.get_u8());
         if count > REPEATED {
             return Err(ReportError::TooMany(count));
         }
-        if rest.len() != count * 16 {
+        if rest.len() != count * PAIR {
             return Err(ReportError::Length);
         }
-        let hashes: Vec<_> = (0..count).map(|_| (Index(rest.get_u64_le()), rest.get_u64_le())).collect();
+
+        let mut hashes = Vec::with_capacity(count);
+        for _ in 0..count {
+            let index = Index(rest.get_u64_le());
+            let hash = rest.get_u64_le();
+            hashes.push((index, hash));
+        }
         if !hashes.is_sorted_by(|(a, _), (b, _)| a < b) {
             return Err(ReportError::Order);
         }
-        Ok(Self { origin, hashes })
+
+        Ok(Self { origin: Origin { incarnation, restored }, hashes })
     }
 }
 
