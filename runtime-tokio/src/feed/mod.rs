@@ -133,9 +133,10 @@ impl Feed {
                     let loaded =
                         loaded.map_err(|stopped| progress.borrow().stopped.clone().unwrap_or(stopped));
                     self.state = State::Looking(progress.clone());
+
                     let item = match loaded {
-                        Ok(FromLog::Entries(runs)) => self.loaded(runs),
-                        Ok(FromLog::Compacted { base, snapshot }) => self.gap(base, snapshot),
+                        Ok(FromLog::Entries(runs)) => self.deliver_loaded(runs),
+                        Ok(FromLog::Compacted { base, snapshot }) => self.deliver_gap(base, snapshot),
                         Err(stopped) => Err(stopped.into()),
                     };
                     match item {
@@ -147,34 +148,39 @@ impl Feed {
                     // Mark progress as seen before checking the ring, so that any later change wakes the
                     // feed.
                     let stopped = progress.borrow_and_update().stopped.clone();
-                    let mut progress = progress.clone();
-                    self.state = match (self.recent.at(self.next, self.max_bytes), stopped) {
-                        (Position::Here(runs), _) => return Poll::Ready(Ok(self.deliver(runs))),
-                        // A stopped node can't read its log.
-                        (Position::InLog { .. } | Position::Ahead, Some(stopped)) => {
-                            State::Ended(stopped.into())
+                    let progress = progress.clone();
+
+                    self.state = match self.recent.at(self.next, self.max_bytes) {
+                        Position::Here(runs) => {
+                            let item = self.deliver(runs);
+                            return Poll::Ready(Ok(item));
                         }
-                        (Position::InLog { last }, None) => {
-                            let load = self.recent.load(self.next, last, self.max_bytes);
-                            State::Loading(progress, load)
-                        }
-                        (Position::Ahead, None) => State::Waiting(Box::pin(async move {
-                            // Can't fail: `self.recent` keeps the sender alive.
-                            let _changed = progress.changed().await;
-                            progress
-                        })),
+                        Position::InLog { last } => match stopped {
+                            // A stopped node can't read its log.
+                            Some(stopped) => State::Ended(stopped.into()),
+                            None => {
+                                let load = self.recent.load(self.next, last, self.max_bytes);
+                                State::Loading(progress, load)
+                            }
+                        },
+                        Position::Ahead => match stopped {
+                            Some(stopped) => State::Ended(stopped.into()),
+                            None => State::Waiting(Box::pin(wait_for_progress(progress))),
+                        },
                     };
                 }
             }
         }
     }
 
+    /// Advances the position past `runs`, and returns them as an item.
     fn deliver(&mut self, runs: Few<Run>) -> FeedItem {
         self.next = runs.last().map_or(self.next, |run| run.last().next());
         FeedItem::Entries(FeedEntries(runs))
     }
 
-    fn loaded(&mut self, runs: Few<Run>) -> Result<FeedItem, FeedError> {
+    /// Delivers the result of a log read, if its entries are consecutive and start at the feed's position.
+    fn deliver_loaded(&mut self, runs: Few<Run>) -> Result<FeedItem, FeedError> {
         let mut wanted = self.next;
         for run in &runs {
             if run.first() != wanted {
@@ -185,18 +191,27 @@ impl Feed {
         if runs.is_empty() {
             return Err(FeedError::Missing { wanted, found: None });
         }
+
         Ok(self.deliver(runs))
     }
 
     /// Reports the compacted entries up to `base` as a gap.
-    fn gap(&mut self, base: Index, snapshot: LogId) -> Result<FeedItem, FeedError> {
+    fn deliver_gap(&mut self, base: Index, snapshot: LogId) -> Result<FeedItem, FeedError> {
         let from = self.next;
         if base < from {
             return Err(FeedError::Missing { wanted: from, found: None });
         }
+
         self.next = base.next();
         Ok(FeedItem::Gap { from, to: base, snapshot })
     }
+}
+
+/// Waits until the node applies entries, restores a snapshot or stops. Returns the receiver for the next wait.
+async fn wait_for_progress(mut progress: watch::Receiver<Progress>) -> watch::Receiver<Progress> {
+    // Can't fail: the feed's `recent` keeps the sender alive.
+    let _changed = progress.changed().await;
+    progress
 }
 
 impl Stream for Feed {

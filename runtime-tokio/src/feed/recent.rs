@@ -78,16 +78,20 @@ impl Recent {
     /// Adds entries. The caller must have applied them already, and must push them in order.
     pub(crate) fn push(&self, runs: &Few<Run>) {
         let mut ring = lock(&self.ring);
-        let heard = self.progress.receiver_count() > 0;
-        if heard || ring.retained_bytes > 0 {
+        let has_feeds = self.progress.receiver_count() > 0;
+        let keeps_entries = has_feeds || ring.retained_bytes > 0;
+        if keeps_entries {
             let max_bytes = self.max_bytes.max(ring.retained_bytes);
-            runs.iter().for_each(|run| ring.push(run, max_bytes));
+            for run in runs {
+                ring.push(run, max_bytes);
+            }
         } else {
             let last = runs.last().map_or(ring.last, Run::last);
             ring.skip(last);
         }
         drop(ring);
-        if heard {
+
+        if has_feeds {
             self.progress.send_modify(|_| {});
         }
     }
@@ -121,32 +125,21 @@ impl Recent {
         self.log.load(first, last, max_bytes)
     }
 
+    /// Finds the entry at `next`. If it is in the ring, returns up to `max_bytes` of entries from there.
     pub(super) fn at(&self, next: Index, max_bytes: usize) -> Position {
-        let whole = {
-            let ring = lock(&self.ring);
-            match ring.runs.front() {
-                _ if next > ring.last => return Position::Ahead,
-                Some(front) if front.first() <= next => ring.from(next, max_bytes),
-                front => {
-                    return Position::InLog { last: front.map_or(ring.last, |front| front.first().prev()) };
-                }
-            }
-        };
-        // Slice outside the lock, because slicing a batch scans it.
-        let (mut runs, mut left) = (Few::new(), max_bytes);
-        for run in whole.into_iter().filter_map(|run| run.starting_at(next)) {
-            if runs.is_empty() || run.bytes() <= left {
-                let part = run.within(left);
-                let cut = part.last() < run.last();
-                left = left.saturating_sub(part.bytes());
-                runs.push(part);
-                if !cut {
-                    continue;
-                }
-            }
-            break;
+        let ring = lock(&self.ring);
+        if next > ring.last {
+            return Position::Ahead;
         }
-        Position::Here(runs)
+        let Some(oldest) = ring.runs.front() else { return Position::InLog { last: ring.last } };
+        if next < oldest.first() {
+            return Position::InLog { last: oldest.first().prev() };
+        }
+
+        let whole = ring.runs_from(next, max_bytes);
+        // Slice outside the lock, because slicing a batch scans it.
+        drop(ring);
+        Position::Here(slice(whole, next, max_bytes))
     }
 
     #[cfg(test)]
@@ -164,9 +157,11 @@ impl Ring {
             self.skip(self.last.max(run.last()));
             return;
         }
+
         self.last = run.last();
         self.bytes += cost(run);
         self.runs.push_back(run.clone());
+
         while self.bytes > max_bytes
             && let Some(run) = self.runs.pop_front()
         {
@@ -181,16 +176,22 @@ impl Ring {
     }
 
     /// Returns batches that hold `next` and later entries, totalling `max_bytes` or slightly more.
-    fn from(&self, next: Index, max_bytes: usize) -> Vec<Run> {
+    fn runs_from(&self, next: Index, max_bytes: usize) -> Vec<Run> {
         let first = self.runs.partition_point(|run| run.last() < next);
+
+        let mut runs = Vec::new();
         let mut bytes = 0_usize;
-        let wanted = self.runs.iter().skip(first).take_while(|run| {
-            // The first batch may start long before `next`.
-            let enough = bytes > max_bytes;
-            bytes += if run.first() < next { 0 } else { run.bytes() };
-            !enough
-        });
-        wanted.cloned().collect()
+        for run in self.runs.iter().skip(first) {
+            if bytes > max_bytes {
+                break;
+            }
+            // The first batch may start long before `next`. Its size then does not count.
+            if run.first() >= next {
+                bytes += run.bytes();
+            }
+            runs.push(run.clone());
+        }
+        runs
     }
 }
 
@@ -206,6 +207,30 @@ impl fmt::Debug for Recent {
     }
 }
 
+/// Returns the entries of `whole` from `next` on, up to `max_bytes` but at least one.
+fn slice(whole: Vec<Run>, next: Index, max_bytes: usize) -> Few<Run> {
+    let mut runs = Few::new();
+    let mut remaining_bytes = max_bytes;
+
+    for run in whole.into_iter().filter_map(|run| run.starting_at(next)) {
+        // Only the first batch is cut to size. A later one must fit whole.
+        let is_first = runs.is_empty();
+        if !is_first && run.bytes() > remaining_bytes {
+            break;
+        }
+
+        let part = run.within(remaining_bytes);
+        let was_cut = part.last() < run.last();
+        remaining_bytes = remaining_bytes.saturating_sub(part.bytes());
+        runs.push(part);
+        if was_cut {
+            break;
+        }
+    }
+    runs
+}
+
+/// Returns the memory that is charged for `run`.
 fn cost(run: &Run) -> usize {
     run.bytes() + RUN_OVERHEAD
 }

@@ -14,7 +14,7 @@
 //! For request kinds `6` and `7`, the reply is preceded by the index of its log entry in 8 bytes. Releases up to 0.1.2
 //! refuse these kinds.
 //!
-//! Request kind `3` is a report of state hashes; see `divergence`. Kind `4` is a checkpoint of the sender's
+//! Request kind `3` is a report of state hashes; see `divergence`. Kind `4` is a position in the sender's
 //! run history; see [`History`](quorate_core::driver::History). Kind `8` is a report of how well the sender could lead, as
 //! `quorate.v1.Report`. Both have an empty response. With kind `5`, releases up to 0.1.2 claim leadership, which is refused.
 //!
@@ -117,7 +117,10 @@ pub(crate) fn encode_request(
     let mut request = BytesMut::with_capacity(TICKET_BYTES + 2 + TraceContext::BYTES + command.len());
     if let Some(Ticket { issuer, number, oldest, term }) = ticket {
         request.put_slice(&Kind::Ticketed.head());
-        [issuer, number, oldest, term.0].into_iter().for_each(|field| request.put_u64_le(field));
+        request.put_u64_le(issuer);
+        request.put_u64_le(number);
+        request.put_u64_le(oldest);
+        request.put_u64_le(term.0);
     }
 
     request.put_slice(&Kind::of_proposal(trace.is_some(), format).head());
@@ -135,8 +138,11 @@ pub(crate) fn take_ticket(request: &mut Bytes) -> Result<Option<Ticket>, DecodeE
     }
     take_head(request)?;
 
-    let mut next = || take_u64(request);
-    Ok(Some(Ticket { issuer: next()?, number: next()?, oldest: next()?, term: Term(next()?) }))
+    let issuer = take_u64(request)?;
+    let number = take_u64(request)?;
+    let oldest = take_u64(request)?;
+    let term = Term(take_u64(request)?);
+    Ok(Some(Ticket { issuer, number, oldest, term }))
 }
 
 /// Decodes a request without a ticket into its command, trace context and reply format.
@@ -144,6 +150,7 @@ pub(crate) fn decode_request(
     mut request: Bytes,
 ) -> Result<(Bytes, Option<TraceContext>, ReplyFormat), DecodeError> {
     let kind = take_head(&mut request)?;
+
     for format in [ReplyFormat::Indexed, ReplyFormat::Plain] {
         if kind == Kind::of_proposal(false, format) as u8 {
             return Ok((request, None, format));
@@ -151,7 +158,8 @@ pub(crate) fn decode_request(
         if kind == Kind::of_proposal(true, format) as u8 {
             let trace = request.first_chunk().ok_or(DecodeError::Short)?;
             let trace = TraceContext::from_bytes(trace).ok_or(DecodeError::Trace)?;
-            return Ok((request.split_off(TraceContext::BYTES), Some(trace), format));
+            let command = request.split_off(TraceContext::BYTES);
+            return Ok((command, Some(trace), format));
         }
     }
 
@@ -179,6 +187,7 @@ pub(crate) fn take_index(reply: &mut Bytes) -> Result<Index, DecodeError> {
 pub(crate) fn encode_answer(answer: Result<Bytes, Refusal>) -> Bytes {
     let mut bytes = BytesMut::with_capacity(2 + answer.as_ref().map_or(0, Bytes::len));
     bytes.put_u8(VERSION);
+
     match answer {
         Ok(reply) => {
             bytes.put_u8(0);
@@ -201,20 +210,28 @@ pub(crate) fn encode_answer(answer: Result<Bytes, Refusal>) -> Bytes {
 
 /// Decodes a response into a proposal's outcome.
 pub(crate) fn decode_answer(mut answer: Bytes) -> Result<Result<Bytes, Refusal>, DecodeError> {
-    Ok(Err(match take_head(&mut answer)? {
+    let kind = take_head(&mut answer)?;
+
+    let refusal = match kind {
         0 => return Ok(Ok(answer)),
         1 => {
             let leader = take_u64(&mut answer)?;
             Refusal::NotLeader((leader > 0).then_some(NodeId(leader)))
         }
         2 => Refusal::Overloaded(text(&answer)),
-        3 => Refusal::TooBig { bytes: take_u64(&mut answer)?, bound: take_u64(&mut answer)? },
+        3 => {
+            let bytes = take_u64(&mut answer)?;
+            let bound = take_u64(&mut answer)?;
+            Refusal::TooBig { bytes, bound }
+        }
         4 => Refusal::Other(text(&answer)),
         5 => Refusal::Unknown(text(&answer)),
-        kind => return Err(DecodeError::Kind(kind, "0 to 5")),
-    }))
+        _ => return Err(DecodeError::Kind(kind, "0 to 5")),
+    };
+    Ok(Err(refusal))
 }
 
+/// Removes the version and the kind, and returns the kind.
 fn take_head(bytes: &mut Bytes) -> Result<u8, DecodeError> {
     match bytes.as_ref() {
         [VERSION, kind, ..] => {

@@ -40,9 +40,20 @@ struct Inner {
 impl Inner {
     /// Returns the nodes that notice when `id` stops. A node behind a cut link does not.
     fn in_touch_with(&self, id: NodeId) -> impl Iterator<Item = (NodeId, &Arc<dyn Inbound>)> {
-        let cut = move |other: NodeId| self.cut.contains(&(id, other));
+        let is_cut = move |other: NodeId| self.cut.contains(&(id, other));
         let others = self.nodes.iter().map(|(other, node)| (*other, node));
-        others.filter(move |(other, _)| *other != id && !cut(*other))
+        others.filter(move |(other, _)| *other != id && !is_cut(*other))
+    }
+
+    /// Returns whether `inbound` is the receiver of node `id`, which has neither stopped nor been replaced.
+    fn is_running(&self, id: NodeId, inbound: &Arc<dyn Inbound>) -> bool {
+        self.nodes.get(&id).is_some_and(|current| Arc::ptr_eq(current, inbound))
+    }
+
+    /// Opens a link whose handshake has succeeded. Returns the messages that waited for it, unless the link is cut.
+    fn mark_verified(&mut self, from: NodeId, to: NodeId) -> Option<Vec<(GroupId, Message)>> {
+        let held = self.unverified.remove(&(from, to));
+        if self.cut.contains(&(from, to)) { None } else { held }
     }
 }
 
@@ -74,7 +85,9 @@ impl MemoryNetwork {
     pub fn isolate(&self, id: NodeId) {
         let mut inner = self.lock();
         let others: Vec<NodeId> = inner.nodes.keys().copied().filter(|other| *other != id).collect();
-        inner.cut.extend(others.into_iter().flat_map(|other| [(id, other), (other, id)]));
+        for other in others {
+            inner.cut.extend([(id, other), (other, id)]);
+        }
     }
 
     /// Restores all links.
@@ -82,6 +95,7 @@ impl MemoryNetwork {
         self.lock().cut.clear();
     }
 
+    /// Returns the receiver of `to`, or why `from` cannot reach it.
     fn route(&self, from: NodeId, to: NodeId) -> Result<Arc<dyn Inbound>, &'static str> {
         let inner = self.lock();
         if inner.cut.contains(&(from, to)) {
@@ -94,35 +108,55 @@ impl MemoryNetwork {
     }
 
     /// Repeats the handshake of two nodes until it succeeds or one of them stops.
-    async fn verify(self, ends: [End; 2]) {
-        let [a, b] = &ends;
-        let mut admitted = false;
-        let held = loop {
-            let cut = {
+    async fn verify(self, a: End, b: End) {
+        let mut is_admitted = false;
+        loop {
+            let is_cut = {
                 let mut inner = self.lock();
-                let runs = |(id, node): &End| inner.nodes.get(id).is_some_and(|now| Arc::ptr_eq(now, node));
-                if !ends.iter().all(runs) {
+                let are_running = inner.is_running(a.id, &a.inbound) && inner.is_running(b.id, &b.inbound);
+                if !are_running {
                     return;
                 }
-                if admitted {
-                    break [(a, b), (b, a)].map(|(from, to)| {
-                        let link = (from.0, to.0);
-                        (from.0, &to.1, inner.unverified.remove(&link).filter(|_| !inner.cut.contains(&link)))
-                    });
+
+                if is_admitted {
+                    let held_for_b = inner.mark_verified(a.id, b.id);
+                    let held_for_a = inner.mark_verified(b.id, a.id);
+                    drop(inner);
+
+                    if let Some(messages) = held_for_b {
+                        b.deliver_held(a.id, messages);
+                    }
+                    if let Some(messages) = held_for_a {
+                        a.deliver_held(b.id, messages);
+                    }
+                    return;
                 }
-                inner.cut.contains(&(a.0, b.0)) && inner.cut.contains(&(b.0, a.0))
+
+                inner.cut.contains(&(a.id, b.id)) && inner.cut.contains(&(b.id, a.id))
             };
-            admitted = !cut && handshake(a, b).await.is_some();
-            if !admitted {
+
+            if !is_cut {
+                is_admitted = handshake(&a, &b).await.is_some();
+            }
+            if !is_admitted {
                 tokio::time::sleep(RETRY).await;
             }
-        };
-        for (from, node, messages) in held {
-            let Some(messages) = messages else { continue };
-            node.reachable(from);
-            for (group, message) in messages {
-                node.receive(group, from, message);
-            }
+        }
+    }
+
+    /// Removes node `id` and tells the nodes that notice, unless a later transport has replaced `inbound`.
+    fn remove(&self, id: NodeId, inbound: &Arc<dyn Inbound>) {
+        let mut inner = self.lock();
+        if !inner.is_running(id, inbound) {
+            return;
+        }
+
+        inner.nodes.remove(&id);
+        let others: Vec<_> = inner.in_touch_with(id).map(|(_, other)| other.clone()).collect();
+        drop(inner);
+
+        for other in others {
+            other.unreachable(id);
         }
     }
 
@@ -132,15 +166,33 @@ impl MemoryNetwork {
 }
 
 /// One end of a link.
-type End = (NodeId, Arc<dyn Inbound>);
+struct End {
+    id: NodeId,
+    inbound: Arc<dyn Inbound>,
+}
+
+impl End {
+    /// Reports that `from` is reachable, and delivers its messages that waited for the handshake.
+    fn deliver_held(&self, from: NodeId, messages: Vec<(GroupId, Message)>) {
+        self.inbound.reachable(from);
+        for (group, message) in messages {
+            self.inbound.receive(group, from, message);
+        }
+    }
+}
 
 /// Returns `Some` if both ends admit each other.
-async fn handshake((a, at_a): &End, (b, at_b): &End) -> Option<()> {
-    let (at_a, at_b) = (at_a.handshake()?, at_b.handshake()?);
-    let from_a = at_a.greeting(*b).await.ok()?;
-    let from_b = at_b.greeting(*a).await.ok()?;
-    let first = at_a.admit(*b, from_b).await.ok();
-    first.and(at_b.admit(*a, from_a).await.ok())
+async fn handshake(a: &End, b: &End) -> Option<()> {
+    let at_a = a.inbound.handshake()?;
+    let at_b = b.inbound.handshake()?;
+
+    let from_a = at_a.greeting(b.id).await.ok()?;
+    let from_b = at_b.greeting(a.id).await.ok()?;
+
+    // `b` sees the greeting even if `a` refuses it, so that it can find out that it has lost state.
+    let a_admits = at_a.admit(b.id, from_b).await.is_ok();
+    let b_admits = at_b.admit(a.id, from_a).await.is_ok();
+    (a_admits && b_admits).then_some(())
 }
 
 impl fmt::Debug for MemoryNetwork {
@@ -172,23 +224,33 @@ impl fmt::Debug for Started {
 impl Transport for Endpoint {
     fn start(&self, inbound: Arc<dyn Inbound>) {
         *self.started.lock().unwrap_or_else(PoisonError::into_inner) = Some(Started(inbound.clone()));
-        let verifies = inbound.handshake().is_some();
+        let has_handshake = inbound.handshake().is_some();
+
+        // Replace any earlier transport of this node, and forget its handshakes.
         let mut inner = self.network.lock();
         let Inner { nodes, verifying, unverified, .. } = &mut *inner;
         nodes.insert(self.id, inbound.clone());
         verifying.remove(&self.id);
         unverified.retain(|(from, to), _| *from != self.id && *to != self.id);
-        if verifies {
+
+        if has_handshake {
             for (&id, other) in nodes.iter().filter(|(id, _)| verifying.contains(id)) {
-                unverified.extend([((self.id, id), Vec::new()), ((id, self.id), Vec::new())]);
-                tokio::spawn(self.network.clone().verify([(self.id, inbound.clone()), (id, other.clone())]));
+                unverified.insert((self.id, id), Vec::new());
+                unverified.insert((id, self.id), Vec::new());
+
+                let local = End { id: self.id, inbound: inbound.clone() };
+                let remote = End { id, inbound: other.clone() };
+                tokio::spawn(self.network.clone().verify(local, remote));
             }
             verifying.insert(self.id);
         }
+
+        // Links that need no handshake are ready at once. `verify` reports the others.
         let ready =
             inner.in_touch_with(self.id).filter(|(id, _)| !inner.unverified.contains_key(&(self.id, *id)));
         let others: Vec<_> = ready.map(|(id, other)| (id, other.clone())).collect();
         drop(inner);
+
         for (id, other) in others {
             other.reachable(self.id);
             inbound.reachable(id);
@@ -200,23 +262,29 @@ impl Transport for Endpoint {
         if inner.cut.contains(&(self.id, to)) {
             return;
         }
+
         if let Some(held) = inner.unverified.get_mut(&(self.id, to)) {
             if held.len() < MAX_HELD {
                 held.push((group, message));
             }
-        } else if let Some(inbound) = inner.nodes.get(&to).cloned() {
-            drop(inner);
-            inbound.receive(group, self.id, message);
+            return;
         }
+
+        let Some(inbound) = inner.nodes.get(&to).cloned() else { return };
+        drop(inner);
+        inbound.receive(group, self.id, message);
     }
 
     fn forward(&self, group: GroupId, to: NodeId, request: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
-        let (network, from) = (self.network.clone(), self.id);
+        let network = self.network.clone();
+        let from = self.id;
         Box::pin(async move {
             let inbound = network
                 .route(from, to)
                 .map_err(|why| ForwardError::NotDelivered { to, why: why.to_owned() })?;
             let answer = inbound.forwarded(group, from, request).await?;
+
+            // The request was delivered, so its outcome is unknown if the answer cannot return.
             match network.route(to, from) {
                 Ok(_) => Ok(answer),
                 Err(why) => Err(ForwardError::Unknown { to, why: why.to_owned() }),
@@ -237,16 +305,8 @@ impl Transport for Endpoint {
 
     fn shutdown(&self) -> BoxFuture<()> {
         let started = self.started.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(Started(mine)) = started {
-            let mut inner = self.network.lock();
-            if inner.nodes.get(&self.id).is_some_and(|current| Arc::ptr_eq(current, &mine)) {
-                inner.nodes.remove(&self.id);
-                let others: Vec<_> = inner.in_touch_with(self.id).map(|(_, other)| other.clone()).collect();
-                drop(inner);
-                for other in others {
-                    other.unreachable(self.id);
-                }
-            }
+        if let Some(Started(inbound)) = started {
+            self.network.remove(self.id, &inbound);
         }
         Box::pin(async {})
     }
