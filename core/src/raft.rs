@@ -206,12 +206,16 @@ pub(crate) struct Timing {
 impl Timing {
     fn of(config: &Config) -> Self {
         let election = micros(config.election_timeout);
-        let less = u64::from(u8::MAX.saturating_sub(config.priority));
+        // The delay grows linearly, from none at priority 255 to one election timeout at priority 0.
+        let below_top_priority = u64::from(u8::MAX.saturating_sub(config.priority));
+
         Self {
             election,
             heartbeat: micros(config.heartbeat_interval),
+            // Followers withhold their votes for an election timeout, but measure it on their own clocks,
+            // which may run faster (dissertation 6.4.1).
             lease: election.saturating_sub(micros(config.max_clock_drift)),
-            patience: election.saturating_mul(less) / 255,
+            patience: election.saturating_mul(below_top_priority) / 255,
             quiesce: micros(config.quiesce_after),
         }
     }
@@ -264,26 +268,38 @@ impl Raft {
     pub fn new(config: Config, recovered: Recovered, now: Instant) -> Result<Self, StartError> {
         config.validate()?;
         recovery::validate(&recovered).map_err(StartError::Recovered)?;
+
         let timing = Timing::of(&config);
         let incarnation = recovered.incarnation;
         let log = Log::new(&recovered, config.max_cached_bytes);
+        let memberships =
+            Memberships::new(recovered.base.index, recovered.base_membership, recovered.memberships);
+
         // commitIndex is volatile (paper Figure 2), but applied entries and snapshots are known to be
         // committed.
         let applied = recovered.base.index.max(recovered.applied);
-        let commit = recovered.snapshot.as_ref().map_or(applied, |snapshot| snapshot.last.index.max(applied));
+        let commit = match &recovered.snapshot {
+            Some(snapshot) => snapshot.last.index.max(applied),
+            None => applied,
+        };
+
+        // The node may have answered a heartbeat just before it stopped, and that leader's lease relies on it
+        // not to vote for an election timeout (dissertation 6.4.1). In term 0 it has never had a leader.
+        let may_back_lease = config.lease_reads && recovered.hard_state.term > Term(0);
+        let no_vote_before = if may_back_lease { now.plus(timing.election) } else { Instant(0) };
+
+        // A random timeout makes split votes rare (paper §5.2).
         let mut rng = Rng::new([config.seed, config.group.0, config.id.0, incarnation.0]);
-        let random = rng.below(timing.election);
-        let timeout = timing.election.saturating_add(random).saturating_add(timing.patience);
-        let before = recovered.hard_state.term > Term(0) && config.lease_reads;
-        let no_vote_before = if before { now.plus(timing.election) } else { Instant(0) };
-        let memberships =
-            Memberships::new(recovered.base.index, recovered.base_membership, recovered.memberships);
-        // A sole member has no leader to wait for.
-        let alone =
-            memberships.current().members() == [config.id] && memberships.current().is_voter(config.id);
-        // It campaigns at once, unless a lease from before the restart may still be running.
-        let deadline = if alone { now.max(no_vote_before) } else { now.plus(timeout) };
+        let jitter = rng.below(timing.election);
+        let timeout = timing.election.saturating_add(jitter).saturating_add(timing.patience);
+
+        // A sole member has no leader to wait for. It campaigns at once, unless a lease from before the
+        // restart may still be running.
+        let membership = memberships.current();
+        let is_sole_member = membership.members() == [config.id] && membership.is_voter(config.id);
+        let deadline = if is_sole_member { now.max(no_vote_before) } else { now.plus(timeout) };
         let follower = Follower { leader: None, timeout, deadline, reads: ForwardedReads::default() };
+
         Ok(Self {
             timing,
             incarnation,
@@ -329,38 +345,71 @@ impl Raft {
         if now < self.now {
             self.hold_clock();
         } else {
-            (self.now, self.clock_held) = (now, false);
+            self.now = now;
+            self.clock_held = false;
         }
+
+        // A storage error is final (contract rule 8).
         if self.stopped {
             return Err(Rejected::Stopped);
         }
-        let result = match input {
-            Input::Tick => self.check_action_queue().map(|()| self.tick()),
+
+        let result = self.dispatch(input);
+        // All changes that one step makes to the durable state form one atomic write (contract rule 6).
+        self.outbox.flush();
+        result
+    }
+
+    /// Passes an input to its handler.
+    ///
+    /// Ticks, messages and requests are rejected while the action queue is full (contract rule 4). `receive`
+    /// and `propose` check that themselves.
+    #[inline(always)]
+    fn dispatch(&mut self, input: Input) -> Result<(), Rejected> {
+        match input {
+            Input::Tick => {
+                self.check_action_queue()?;
+                self.tick();
+                Ok(())
+            }
             Input::Receive { from, message } if self.asleep => self.receive_asleep(from, message),
             Input::Receive { from, message } => self.receive(from, message),
+
+            // Requests from the caller.
             Input::Propose(proposal) => self.propose(proposal),
             Input::Read { token, kind: ReadKind::AtLeast(index) } => {
-                self.check_action_queue().and_then(|()| self.read_at_least(token, index))
+                self.check_action_queue()?;
+                self.read_at_least(token, index)
+            }
+            Input::Read { token, kind } => {
+                self.check_action_queue()?;
+                self.read(token, kind)
             }
             Input::CancelRead { token } => {
                 self.applying.cancel_read(token, &mut self.outbox);
                 Ok(())
             }
-            Input::Read { token, kind } => self.check_action_queue().and_then(|()| self.read(token, kind)),
             Input::ChangeMembership { token, change } => {
-                self.check_action_queue().and_then(|()| self.change_membership(token, &change))
+                self.check_action_queue()?;
+                self.change_membership(token, &change)
             }
             Input::TransferLeadership { token, to } => {
-                self.check_action_queue().and_then(|()| self.transfer(token, to))
+                self.check_action_queue()?;
+                self.transfer(token, to)
             }
             Input::AbortTransfer => {
                 self.abort_transfer();
                 Ok(())
             }
             Input::StepDown => self.step_down(),
-            Input::Campaign => self.check_action_queue().and_then(|()| self.campaign()),
+            Input::Campaign => {
+                self.check_action_queue()?;
+                self.campaign()
+            }
             Input::ForgetLeader => self.forget_leader(),
             Input::Compact { snapshot, keep } => self.compact(snapshot, keep),
+
+            // Reports from the transport.
             Input::SnapshotSent { id, arrived } => self.on_snapshot_sent(id, arrived),
             Input::Unreachable { peer } => {
                 self.on_unreachable(peer);
@@ -370,6 +419,8 @@ impl Raft {
                 self.on_reachable(peer);
                 Ok(())
             }
+
+            // Reports from the store and the state machine.
             Input::Persisted(receipt) => self.on_persisted(&receipt),
             Input::Loaded { id, result } => self.on_loaded(id, result),
             Input::Applied { up_to } => self.on_applied(up_to),
@@ -377,9 +428,7 @@ impl Raft {
                 self.stop();
                 Ok(())
             }
-        };
-        self.outbox.flush();
-        result
+        }
     }
 
     /// Handles a clock that went backwards: the node's time stands still until the clock catches up.
@@ -387,6 +436,7 @@ impl Raft {
     fn hold_clock(&mut self) {
         self.clock_held = true;
         self.clock_regressions = self.clock_regressions.saturating_add(1);
+        // A lease that is measured on a stopped clock would last too long.
         self.forget_rounds();
     }
 
@@ -415,21 +465,35 @@ impl Raft {
         if self.stopped || self.asleep {
             return None;
         }
+
         let transfer = self.transfer.as_ref().map(|transfer| (transfer.deadline, Reason::Transfer));
-        let (first, second) = match &self.role {
-            Role::Follower(follower) => (
-                Some((follower.deadline, Reason::Election)),
-                follower.reads.deadline().map(|read| (read, Reason::Read)),
-            ),
+        [self.role_deadline(), transfer].into_iter().flatten().min()
+    }
+
+    /// Returns the earliest timer of the current role.
+    #[inline]
+    fn role_deadline(&self) -> Option<(Instant, Reason)> {
+        match &self.role {
+            Role::Follower(follower) => {
+                let election = (follower.deadline, Reason::Election);
+                match follower.reads.deadline() {
+                    Some(retry) => Some(election.min((retry, Reason::Read))),
+                    None => Some(election),
+                }
+            }
             Role::PreCandidate(PreCandidate { deadline, .. })
-            | Role::Candidate(Candidate { deadline, .. }) => (Some((*deadline, Reason::Election)), None),
-            Role::Leader(leader) if leader.peers.is_empty() => (None, None),
-            Role::Leader(leader) => (
-                Some((leader.heartbeat_due, Reason::Heartbeat)),
-                self.config.check_quorum.then_some((leader.quorum_due, Reason::CheckQuorum)),
-            ),
-        };
-        [first, second, transfer].into_iter().flatten().min()
+            | Role::Candidate(Candidate { deadline, .. }) => Some((*deadline, Reason::Election)),
+            // A sole member has nobody to send heartbeats to, and is its own quorum.
+            Role::Leader(leader) if leader.peers.is_empty() => None,
+            Role::Leader(leader) => {
+                let heartbeat = (leader.heartbeat_due, Reason::Heartbeat);
+                if self.config.check_quorum {
+                    Some(heartbeat.min((leader.quorum_due, Reason::CheckQuorum)))
+                } else {
+                    Some(heartbeat)
+                }
+            }
+        }
     }
 
     // ---- getters ----
@@ -543,9 +607,18 @@ impl Raft {
             Role::Leader(leader) => leader.uncommitted.bytes(),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => 0,
         };
-        let changing = matches!(&self.role, Role::Leader(leader) if leader.change.is_some());
-        let requests = u64::from(self.transfer.is_some()).saturating_add(u64::from(changing));
-        let unconfirmed = self.pending_reads().saturating_sub(self.applying.reads());
+
+        // `Applying` counts the proposals and the reads that wait for the state machine. Add the reads that
+        // still wait for their index, a transfer and a membership change.
+        let unconfirmed_reads = self.pending_reads().saturating_sub(self.applying.reads());
+        let is_changing = matches!(&self.role, Role::Leader(leader) if leader.change.is_some());
+        let pending = self
+            .applying
+            .pending()
+            .saturating_add(unconfirmed_reads as u64)
+            .saturating_add(u64::from(self.transfer.is_some()))
+            .saturating_add(u64::from(is_changing));
+
         let (membership_index, membership) = self.memberships.current_entry();
         Status {
             id: self.config.id,
@@ -569,7 +642,7 @@ impl Raft {
             uncommitted_bytes: uncommitted_bytes as u64,
             unpersisted_bytes: self.outbox.unpersisted_bytes() as u64,
             cached_bytes: self.log.cached_bytes() as u64,
-            pending: self.applying.pending().saturating_add(unconfirmed as u64).saturating_add(requests),
+            pending,
             parked: self.outbox.parked() as u64,
             clock_regressions: self.clock_regressions,
             asleep: self.asleep,
@@ -593,33 +666,45 @@ impl Raft {
     /// Fires the timers that are due.
     #[inline(never)]
     fn tick(&mut self) {
+        // A leader accepts no proposals during a transfer, so a transfer must not last (dissertation 3.10).
         if self.transfer.as_ref().is_some_and(|transfer| transfer.deadline <= self.now) {
             self.abort_transfer();
         }
+
         // After a restart, entries that a snapshot proves committed can be applied without waiting for a
         // leader.
         if self.applying.handed() < self.commit {
             self.advance_apply();
         }
+
+        // A sleeping node runs no timers.
         if self.asleep {
             return;
         }
+
+        // No leader was heard, or no election was won, within the election timeout (paper §5.2).
         if self.election_deadline().is_some_and(|deadline| deadline <= self.now) {
-            return self.on_election_timeout();
+            self.on_election_timeout();
+            return;
         }
+
         match &self.role {
             Role::Follower(follower) => {
+                // The ReadIndex request or its reply may have been lost.
                 if follower.reads.deadline().is_some_and(|deadline| deadline <= self.now) {
                     self.retry_read_index();
                 }
             }
             Role::PreCandidate(_) | Role::Candidate(_) => {}
             Role::Leader(leader) => {
-                let (heartbeat, check) = (leader.heartbeat_due <= self.now, leader.quorum_due <= self.now);
-                if check && self.config.check_quorum {
+                let is_quorum_check_due = self.config.check_quorum && leader.quorum_due <= self.now;
+                let is_heartbeat_due = leader.heartbeat_due <= self.now;
+
+                if is_quorum_check_due {
                     self.check_quorum();
                 }
-                if heartbeat {
+                // This sends nothing if the check has just made the leader step down.
+                if is_heartbeat_due {
                     self.on_heartbeat_timeout();
                 }
             }
@@ -630,15 +715,17 @@ impl Raft {
     /// leader by now, and clients should not keep waiting for this one (dissertation 6.2).
     fn check_quorum(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
-        let (me, now) = (self.config.id, self.now);
-        let since = quorum::reached(self.memberships.current(), |id| {
+
+        let me = self.config.id;
+        let now = self.now;
+        let quorum_heard = quorum::reached(self.memberships.current(), |id| {
             if id == me { now } else { leader.peer(id).map_or(Instant(0), |peer| peer.heard) }
         });
-        let due = since.plus(self.timing.election);
+
+        let due = quorum_heard.plus(self.timing.election);
         if due <= now {
-            return self.become_follower(self.hard_state.term, None);
-        }
-        if let Role::Leader(leader) = &mut self.role {
+            self.become_follower(self.hard_state.term, None);
+        } else if let Role::Leader(leader) = &mut self.role {
             leader.quorum_due = due;
         }
     }
@@ -647,17 +734,24 @@ impl Raft {
     #[inline(never)]
     fn on_persisted(&mut self, receipt: &Receipt) -> Result<(), Rejected> {
         self.outbox.check(receipt)?;
+
         self.log.persisted(receipt.seq());
         self.outbox.persisted(receipt.seq(), self.hard_state.term, &self.log);
+
+        // A leader's own log (dissertation 10.2.1) and a candidate's own vote count towards a quorum only
+        // once they are durable, so this write may complete one.
         match &self.role {
             Role::Leader(_) if self.log.durable() > self.commit => self.advance_commit(),
             Role::Candidate(_) => self.count_own_vote(),
             Role::Leader(_) | Role::Follower(_) | Role::PreCandidate(_) => {}
         }
+
+        // Committed entries are applied only once they are durable on this node (contract rule 12).
         self.advance_apply();
         Ok(())
     }
 
+    /// Handles the state machine's progress, which makes room to hand it more entries.
     #[inline]
     fn on_applied(&mut self, up_to: Index) -> Result<(), Rejected> {
         self.applying.on_applied(up_to)?;
@@ -669,28 +763,30 @@ impl Raft {
     /// acknowledged. There is no retry, because the disk's contents are unknown after a failed fsync
     /// (contract rule 8).
     fn stop(&mut self) {
+        // Every request must be resolved (contract rule 14), and no later step will do it.
         match &mut self.role {
-            Role::Leader(leader) => leader.reads.end(Outcome::Unknown, &mut self.outbox),
+            Role::Leader(leader) => {
+                leader.reads.end(Outcome::Unknown, &mut self.outbox);
+                if let Some(change) = leader.change.take() {
+                    self.outbox.resolve(Tokens::one(change.token), Outcome::Unknown);
+                }
+            }
             Role::Follower(follower) => follower.reads.end(Outcome::Unknown, &mut self.outbox),
             Role::PreCandidate(_) | Role::Candidate(_) => {}
-        }
-        if let Role::Leader(leader) = &mut self.role
-            && let Some(change) = leader.change.take()
-        {
-            self.outbox.resolve(Tokens::one(change.token), Outcome::Unknown);
         }
         self.end_transfer(Outcome::Unknown);
         self.applying.abandon(&mut self.outbox);
         self.outbox.stop();
-        self.asleep = false;
+
         // A stopped node reports itself as a follower without a leader.
-        let nothing = Follower {
+        self.asleep = false;
+        self.role = Role::Follower(Follower {
             leader: None,
             timeout: self.timing.election,
             deadline: self.now,
             reads: ForwardedReads::default(),
-        };
-        self.role = Role::Follower(nothing);
+        });
+
         self.outbox.event(Event::Stopped);
         self.stopped = true;
     }
