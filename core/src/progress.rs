@@ -5,6 +5,7 @@ use alloc::boxed::Box;
 
 use crate::{Index, Instant, LoadId, LogId, Mode, NodeId, PeerStatus, SendId, backlog::Backlog, log::Log};
 
+/// What a leader knows of one other member.
 #[derive(Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
@@ -51,6 +52,8 @@ pub(crate) struct Window {
 }
 
 impl Peer {
+    /// Returns a peer whose log is not known to match anywhere. `next_index` is a guess, which the first
+    /// probe tests (paper §5.3).
     pub(crate) const fn new(id: NodeId, next_index: Index, now: Instant) -> Self {
         Self {
             id,
@@ -84,8 +87,10 @@ impl Peer {
     #[inline]
     pub(crate) fn has_room(&self, window: Window) -> bool {
         match self.mode {
+            // Until the logs are known to match, further appends would probably be refused too.
             Mode::Probe => !self.probing,
             Mode::Replicate => self.inflight.len() < window.messages && self.inflight.bytes() < window.bytes,
+            // The entries that the peer needs next are compacted.
             Mode::Snapshot => false,
         }
     }
@@ -96,8 +101,11 @@ impl Peer {
         self.sent = self.sent.max(end);
         self.sent_at = now;
         self.sent_in_round = round;
+
         match self.mode {
             Mode::Probe => self.probing = true,
+            // Pipelining: the next append follows this one without waiting for its reply (dissertation
+            // 10.2.2). An empty append takes no room in the window.
             Mode::Replicate if bytes > 0 => {
                 self.inflight.push(end, bytes);
                 self.next_index = end.next();
@@ -108,6 +116,7 @@ impl Peer {
 
     /// Returns whether a correct peer could acknowledge `up_to`.
     pub(crate) fn could_acknowledge(&self, up_to: Index) -> bool {
+        // matchIndex can exceed what this leader sent, if the peer got a snapshot from another node.
         up_to <= self.sent.max(self.match_index)
     }
 
@@ -115,13 +124,15 @@ impl Peer {
     /// whether matchIndex advanced.
     #[inline(always)]
     pub(crate) fn on_appended(&mut self, up_to: Index, base: Index) -> bool {
-        let news = up_to > self.match_index;
-        if news {
+        // Replies can be duplicated or reordered, and a late one must not move matchIndex back.
+        let advances = up_to > self.match_index;
+        if advances {
             self.match_index = up_to;
             self.next_index = self.next_index.max(up_to.next());
         }
         self.inflight.done(up_to);
-        let answered = match self.mode {
+
+        let starts_replicating = match self.mode {
             // The probe succeeded if the logs match at its position. An acknowledgement of an earlier index
             // does not answer it.
             Mode::Probe => up_to >= self.next_index.prev(),
@@ -130,34 +141,45 @@ impl Peer {
             Mode::Snapshot => up_to >= base,
             Mode::Replicate => false,
         };
-        if answered {
+        if starts_replicating {
             self.mode = Mode::Replicate;
             self.probing = false;
             self.sending = None;
             self.next_index = self.match_index.next();
         }
-        news
+
+        advances
     }
 
     /// Records that the peer lacks the entry at `prev`, and moves nextIndex back to where the logs may match.
     /// Returns `false` if the reply is stale.
     pub(crate) fn on_conflict(&mut self, prev: Index, hint: LogId, log: &Log) -> bool {
-        let current = match self.mode {
+        let answers_current_append = match self.mode {
+            // Only the reply to a probe at the current position counts.
             Mode::Probe => prev == self.next_index.prev(),
+            // Any append in the pipeline may be refused, and each starts at or before nextIndex.
             Mode::Replicate => prev < self.next_index,
+            // The reply is to an append from before the snapshot.
             Mode::Snapshot => false,
         };
-        if !current || prev <= self.match_index {
+        // The peer has acknowledged the entry since it sent this reply.
+        let is_superseded = prev <= self.match_index;
+        if !answers_current_append || is_superseded {
             return false;
         }
-        // If the hint precedes the base, the logs share no entry that this one still has. Go straight to a
-        // snapshot instead of probing.
+
         let base = log.base();
-        let common = if hint.index < base.index || hint.term < base.term {
+        let hint_precedes_base = hint.index < base.index || hint.term < base.term;
+        let common = if hint_precedes_base {
+            // The logs share no entry that this one still has. An index below the base leads straight to a
+            // snapshot instead of more probes.
             hint.index.min(base.index.prev())
         } else {
+            // Skip whole terms instead of one entry per round trip (paper §5.3).
             log.last_common(hint.index, hint.term).index
         };
+
+        // Go back at least to `prev`, which the peer lacks, but never to an entry that it has acknowledged.
         self.next_index = common.next().min(prev).max(self.match_index.next());
         self.become_probe();
         true
@@ -166,8 +188,10 @@ impl Peer {
     /// Returns whether a reply to heartbeat `round` suggests that the appends in flight were lost: they were
     /// sent in an earlier round, at least one heartbeat interval ago.
     pub(crate) fn seems_lost(&self, round: u64, now: Instant, heartbeat: u64) -> bool {
-        let later = round > self.sent_in_round && now.since(self.sent_at) >= heartbeat;
-        later && (self.probing || !self.inflight.is_empty())
+        let is_outstanding = self.probing || !self.inflight.is_empty();
+        let is_overtaken = round > self.sent_in_round;
+        let is_overdue = now.since(self.sent_at) >= heartbeat;
+        is_outstanding && is_overtaken && is_overdue
     }
 
     /// Treats the appends in flight as lost.
@@ -180,6 +204,7 @@ impl Peer {
 
     /// Records the start of a transfer of the snapshot at `last`.
     pub(crate) fn begin_snapshot(&mut self, id: SendId, last: Index, round: u64, now: Instant) {
+        // Forget the appends in flight and any pending load: the snapshot replaces them.
         self.become_probe();
         self.mode = Mode::Snapshot;
         self.sending = Some(Box::new((id, last)));
@@ -195,23 +220,32 @@ impl Peer {
     pub(crate) fn end_snapshot(&mut self, arrived: bool, round: u64, now: Instant) {
         let last = self.sending.take().map_or(Index(0), |sending| sending.1);
         self.become_probe();
+
+        // A snapshot that has arrived may not be installed yet. It moves nextIndex, which is only a guess,
+        // but matchIndex waits for the peer's acknowledgement.
         self.next_index = if arrived { last.max(self.match_index).next() } else { self.match_index.next() };
+
+        // Count the transfer as an unanswered probe, so that the next one waits for `seems_lost`.
         self.on_sent(self.match_index, 0, round, now);
     }
 
-    /// Returns whether a learner has just completed a catch-up round within `most` µs, and so may be
-    /// promoted. Completing a round starts the next.
-    pub(crate) fn ends_round(&mut self, last: Index, now: Instant, most: u64) -> bool {
+    /// Returns whether a learner has just completed a catch-up round within `max_duration` µs, and so may be
+    /// promoted (dissertation 4.2.1). The first call starts a round, and completing a round starts the next.
+    pub(crate) fn ends_round(&mut self, last: Index, now: Instant, max_duration: u64) -> bool {
         let Some(round) = &mut self.catching_up else {
             self.catching_up = Some(Box::new((last, now)));
             return false;
         };
-        let (end, began) = **round;
-        let ends = self.match_index >= end;
-        if ends {
-            **round = (last, now);
+
+        // A round ends when the learner has every entry that the leader had at its start.
+        let (target, started) = **round;
+        if self.match_index < target {
+            return false;
         }
-        ends && now.since(began) <= most
+
+        **round = (last, now);
+        // A short round leaves few new entries, so the learner will not hold up commits as a voter.
+        now.since(started) <= max_duration
     }
 
     /// Releases spare capacity.

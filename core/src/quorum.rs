@@ -15,7 +15,7 @@ pub enum VoteOutcome {
     Pending,
 }
 
-/// Returns the size of a majority of `voters`: more than half.
+/// Returns the size of a majority of `voters`: more than half, so that any two majorities share a voter.
 #[must_use]
 pub const fn majority(voters: usize) -> usize {
     (voters / 2).saturating_add(1)
@@ -32,9 +32,17 @@ pub fn reached<T: Ord + Copy + Default>(membership: &Membership, value: impl Fn(
     if let [a, b, c] = membership.voters()
         && !membership.is_joint()
     {
-        let (a, b, c) = (value(*a), value(*b), value(*c));
-        return a.max(b).min(a.min(b).max(c));
+        let a = value(*a);
+        let b = value(*b);
+        let c = value(*c);
+
+        let low = a.min(b);
+        let high = a.max(b);
+        return high.min(low.max(c));
     }
+
+    // Only voters count; learners do not (dissertation 4.2.1). In a joint membership, neither the new nor the
+    // outgoing voters may decide alone (paper §6).
     let new = reached_by(membership.voters(), &value);
     if membership.is_joint() { new.min(reached_by(membership.outgoing(), &value)) } else { new }
 }
@@ -46,7 +54,9 @@ pub fn vote_outcome(membership: &Membership, vote: impl Fn(NodeId) -> Option<boo
     if !membership.is_joint() {
         return new;
     }
-    match (new, outcome_in(membership.outgoing(), &vote)) {
+
+    let outgoing = outcome_in(membership.outgoing(), &vote);
+    match (new, outgoing) {
         (VoteOutcome::Won, VoteOutcome::Won) => VoteOutcome::Won,
         (VoteOutcome::Lost, _) | (_, VoteOutcome::Lost) => VoteOutcome::Lost,
         (VoteOutcome::Won | VoteOutcome::Pending, VoteOutcome::Won | VoteOutcome::Pending) => {
@@ -55,38 +65,49 @@ pub fn vote_outcome(membership: &Membership, vote: impl Fn(NodeId) -> Option<boo
     }
 }
 
+/// Returns the highest value that a majority of `voters` has reached.
 fn reached_by<T: Ord + Copy + Default>(voters: &[NodeId], value: impl Fn(NodeId) -> T) -> T {
-    // The k-th largest value is the highest that k voters have reached. Small clusters are sorted on the
-    // stack.
+    // Small clusters are sorted on the stack.
     const SMALL: usize = 9;
-    let skip = majority(voters.len()).saturating_sub(1);
-    let mut small = [T::default(); SMALL];
+
     if voters.len() <= SMALL {
-        for (slot, id) in small.iter_mut().zip(voters) {
+        let mut buffer = [T::default(); SMALL];
+        for (slot, id) in buffer.iter_mut().zip(voters) {
             *slot = value(*id);
         }
-        let values = small.get_mut(..voters.len()).unwrap_or_default();
-        values.sort_unstable_by(|a, b| b.cmp(a));
-        return values.get(skip).copied().unwrap_or_default();
+        return majority_value(buffer.get_mut(..voters.len()).unwrap_or_default());
     }
+
     let mut values: Vec<T> = voters.iter().map(|id| value(*id)).collect();
-    values.sort_unstable_by(|a, b| b.cmp(a));
-    values.get(skip).copied().unwrap_or_default()
+    majority_value(&mut values)
 }
 
+/// Sorts `values`, one per voter, and returns the highest that a majority has reached.
+#[inline]
+fn majority_value<T: Ord + Copy + Default>(values: &mut [T]) -> T {
+    // The k-th largest value is the highest that k voters have reached.
+    values.sort_unstable_by(|a, b| b.cmp(a));
+    let position = majority(values.len()).saturating_sub(1);
+    values.get(position).copied().unwrap_or_default()
+}
+
+/// Returns the state of an election among one set of voters.
 fn outcome_in(voters: &[NodeId], vote: impl Fn(NodeId) -> Option<bool>) -> VoteOutcome {
-    let (mut yes, mut no) = (0_usize, 0_usize);
+    let mut granted = 0_usize;
+    let mut refused = 0_usize;
     for id in voters {
         match vote(*id) {
-            Some(true) => yes = yes.saturating_add(1),
-            Some(false) => no = no.saturating_add(1),
+            Some(true) => granted = granted.saturating_add(1),
+            Some(false) => refused = refused.saturating_add(1),
             None => {}
         }
     }
+
     let needed = majority(voters.len());
-    if yes >= needed {
+    let still_possible = voters.len().saturating_sub(refused);
+    if granted >= needed {
         VoteOutcome::Won
-    } else if voters.len().saturating_sub(no) < needed {
+    } else if still_possible < needed {
         VoteOutcome::Lost
     } else {
         VoteOutcome::Pending
