@@ -66,59 +66,95 @@ impl Raft {
         self.asleep
     }
 
+    const fn is_quiescence_enabled(&self) -> bool {
+        self.timing.quiesce > 0
+    }
+
     /// Handles a message while asleep. It can wake the node only if it is accepted. Messages from a
     /// follower's own leader wake it in [`Raft::follow`].
     #[cold]
     #[inline(never)]
     pub(crate) fn receive_asleep(&mut self, from: NodeId, message: Message) -> Result<(), Rejected> {
+        // Classify the message first: handling it consumes it, and may change the role and the term.
         let sender_role = message.body.sender_role();
-        let leads = matches!(self.role, Role::Leader(_));
-        let wakes = if leads {
+        let was_leader = matches!(self.role, Role::Leader(_));
+        let wakes = if was_leader {
             self.wakes_leader(from, sender_role)
         } else {
-            matches!(sender_role, SenderRole::PreCandidate | SenderRole::Candidate)
-                && self.memberships.current().contains(from)
+            self.wakes_follower(from, sender_role)
         };
-        let is_late_snapshot = !leads
+        let is_late_snapshot = !was_leader
             && message.term == self.hard_state.term
             && matches!(message.body, Body::InstallSnapshot { .. });
-        let result = self.receive(from, message);
-        if is_late_snapshot && result.is_ok() {
-            // A transfer can outlast the whole handshake, and its acknowledgement does not wake the leader.
-            self.send(from, Body::HeartbeatReply { round: self.round_heard, asleep: false });
+
+        self.receive(from, message)?;
+
+        // A snapshot transfer can outlast the whole handshake. It wakes this follower, but its
+        // acknowledgement does not wake the leader, and without heartbeats the follower would campaign.
+        if is_late_snapshot {
+            self.report_awake(from);
         }
-        if wakes && self.asleep && result.is_ok() {
-            if !leads {
-                // Act as if the leader had just been heard. It received the same request and gets time to
-                // respond.
-                self.heard = Some(self.now);
-            }
+
+        // The message's handler may have woken the node already.
+        if !wakes || !self.asleep {
+            return Ok(());
+        }
+        if was_leader {
             self.wake();
-            // The leader's link to the candidate may be the one that is down, so tell the leader that this
-            // node is awake. It then resumes its heartbeats.
-            if let Some(leader) = self.leader().filter(|leader| !leads && *leader != from) {
-                self.send(leader, Body::HeartbeatReply { round: self.round_heard, asleep: false });
-            }
+        } else {
+            self.wake_for_candidate(from);
         }
-        result
+        Ok(())
+    }
+
+    /// Wakes a follower that `candidate` has asked for a vote or pre-vote.
+    fn wake_for_candidate(&mut self, candidate: NodeId) {
+        // Act as if the leader had just been heard. It received the same request and gets time to respond.
+        self.heard = Some(self.now);
+        self.wake();
+
+        // The leader's link to the candidate may be the one that is down, so the leader may still be asleep.
+        if let Some(leader) = self.leader()
+            && leader != candidate
+        {
+            self.report_awake(leader);
+        }
+    }
+
+    /// Tells the leader that this follower is awake, so that it resumes its heartbeats.
+    fn report_awake(&mut self, leader: NodeId) {
+        self.send(leader, Body::HeartbeatReply { round: self.round_heard, asleep: false });
+    }
+
+    /// Returns whether a message is a vote request that wakes a sleeping follower. Only a member's does, so
+    /// that a removed node cannot disturb the group.
+    fn wakes_follower(&self, from: NodeId, sender_role: SenderRole) -> bool {
+        let asks_for_vote = matches!(sender_role, SenderRole::PreCandidate | SenderRole::Candidate);
+        asks_for_vote && self.memberships.current().contains(from)
     }
 
     /// Returns whether a message wakes a sleeping leader. Late replies do not, because their senders have
     /// since reported that they are asleep. Unreachable peers are the exception: they made no such report.
     fn wakes_leader(&self, from: NodeId, sender_role: SenderRole) -> bool {
-        let asks = match sender_role {
+        let is_request = match sender_role {
             SenderRole::PreCandidate | SenderRole::Candidate | SenderRole::Requester => true,
             SenderRole::PreVoter | SenderRole::Responder | SenderRole::Leader => false,
         };
-        matches!(&self.role, Role::Leader(leader) if leader.peer(from).is_some())
-            && (asks || self.is_lost(from))
+        let needs_heartbeat = is_request || self.is_lost(from);
+        self.is_peer(from) && needs_heartbeat
+    }
+
+    /// Returns whether this node is the leader and replicates to `id`.
+    fn is_peer(&self, id: NodeId) -> bool {
+        matches!(&self.role, Role::Leader(leader) if leader.peer(id).is_some())
     }
 
     /// Handles a request from a peer while the leader is asking followers to sleep. The request may have
     /// woken other followers too, so the leader sends an ordinary heartbeat at once and disregards their
     /// earlier replies.
     pub(crate) fn stay_awake(&mut self, from: NodeId) {
-        if matches!(&self.role, Role::Leader(leader) if leader.quiescing > 0 && leader.peer(from).is_some()) {
+        let is_quiescing = matches!(&self.role, Role::Leader(leader) if leader.quiescing > 0);
+        if is_quiescing && self.is_peer(from) {
             self.broadcast_heartbeat();
         }
     }
@@ -129,7 +165,9 @@ impl Raft {
         if !self.asleep {
             return;
         }
+
         match &self.role {
+            // An ordinary heartbeat round ends the leader's sleep, and wakes its followers.
             Role::Leader(_) => self.broadcast_heartbeat(),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
                 self.end_sleep();
@@ -140,7 +178,8 @@ impl Raft {
 
     /// Marks the node as awake. The caller restarts the timers.
     pub(crate) fn end_sleep(&mut self) {
-        if core::mem::take(&mut self.asleep) {
+        if self.asleep {
+            self.asleep = false;
             self.outbox.event(Event::Awake);
         }
     }
@@ -156,29 +195,41 @@ impl Raft {
 
     /// Sends the heartbeat round that is due, as a quiescing round if the group is idle.
     pub(crate) fn on_heartbeat_timeout(&mut self) {
-        if self.is_idle() {
-            // Give up the lease: a follower that sleeps on this round no longer guarantees to withhold its
-            // vote.
-            self.forget_rounds();
-            self.send_heartbeats(true);
-            // A sole voter needs no replies, and may have no reachable peer to send one.
-            self.consider_sleep();
-        } else {
+        self.update_idle_period();
+        if !self.is_idle() {
             self.broadcast_heartbeat();
+            return;
+        }
+
+        // Give up the lease: a follower that sleeps on this round no longer guarantees to withhold its vote.
+        self.forget_rounds();
+        self.send_heartbeats(true);
+
+        // A sole voter needs no replies, and may have no reachable peer to send one.
+        self.consider_sleep();
+    }
+
+    /// Restarts the leader's idle period if it has work, or has had some since the period began.
+    fn update_idle_period(&mut self) {
+        if !self.is_quiescence_enabled() {
+            return;
+        }
+
+        let has_work = !self.has_no_work();
+        let last = self.log.last().index;
+        let Role::Leader(leader) = &mut self.role else { return };
+
+        // An entry can be proposed, committed and applied between two heartbeats.
+        let has_appended = leader.idle.last != last;
+        if has_work || has_appended {
+            leader.idle = Idle { since: self.now, last };
         }
     }
 
     /// Returns whether the leader has had no work for long enough to quiesce.
-    fn is_idle(&mut self) -> bool {
-        if self.timing.quiesce == 0 {
-            return false;
-        }
-        let (now, last, idle) = (self.now, self.log.last().index, self.has_no_work());
-        let Role::Leader(leader) = &mut self.role else { return false };
-        if !idle || leader.idle.last != last {
-            leader.idle = Idle { since: now, last };
-        }
-        now.since(leader.idle.since) >= self.timing.quiesce
+    fn is_idle(&self) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        self.is_quiescence_enabled() && self.now.since(leader.idle.since) >= self.timing.quiesce
     }
 
     /// Returns whether this is a leader without work: the whole log is committed, handed out and replicated
@@ -187,17 +238,22 @@ impl Raft {
         let Role::Leader(leader) = &self.role else { return false };
         let last = self.log.last().index;
         let membership = self.memberships.current();
-        self.commit == last
-            && self.log.durable() == last
-            && self.applying.handed() == last
-            && leader.uncommitted.is_empty()
+
+        let is_log_done = self.commit == last && self.log.durable() == last && self.applying.handed() == last;
+        let has_no_requests = leader.uncommitted.is_empty()
             && leader.reads.len() == 0
             && leader.change.is_none()
-            && self.transfer.is_none()
-            && !leader.unsettled
-            && !membership.is_joint()
-            && membership.joining().is_empty()
-            && !leader.peers.is_empty()
+            && self.transfer.is_none();
+        // A joining learner is promoted when it replies, so its heartbeats must go on.
+        let is_membership_stable =
+            !leader.unsettled && !membership.is_joint() && membership.joining().is_empty();
+        // A sole member runs no timers anyway, so it need not sleep.
+        let has_peers = !leader.peers.is_empty();
+
+        is_log_done
+            && has_no_requests
+            && is_membership_stable
+            && has_peers
             && leader.peers.iter().all(|peer| peer.has_no_work(last, self.is_lost(peer.id)))
     }
 
@@ -205,22 +261,35 @@ impl Raft {
     /// unreachable.
     pub(crate) fn consider_sleep(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
-        if leader.quiescing > 0 && self.everyone_sleeps(leader) && self.has_no_work() {
+
+        // Work may have arrived since the quiescing round was sent.
+        let is_quiescing = leader.quiescing > 0;
+        if is_quiescing && self.followers_are_asleep(leader) && self.has_no_work() {
             self.fall_asleep();
         }
     }
 
-    fn everyone_sleeps(&self, leader: &Leader) -> bool {
-        let sleeps = |peer: &Peer| peer.asleep && peer.acked_round >= leader.quiescing;
-        leader.idle.last == self.log.last().index
-            && leader.peers.iter().all(|peer| sleeps(peer) || self.is_lost(peer.id))
-            && self.is_quorum(|id| leader.peer(id).is_some_and(sleeps))
+    /// Returns whether the followers have agreed to the current attempt to sleep.
+    fn followers_are_asleep(&self, leader: &Leader) -> bool {
+        // An entry appended since the idle period began has woken the followers that had replied.
+        if leader.idle.last != self.log.last().index {
+            return false;
+        }
+
+        // A reply from before this attempt does not count: an ordinary heartbeat has been sent since.
+        let is_asleep = |peer: &Peer| peer.asleep && peer.acked_round >= leader.quiescing;
+        // A follower that is awake would campaign once the heartbeats stop.
+        let all_reachable_asleep = leader.peers.iter().all(|peer| is_asleep(peer) || self.is_lost(peer.id));
+        // A leader without a quorum must stay awake, so that check-quorum can make it step down.
+        all_reachable_asleep && self.is_quorum(|id| leader.peer(id).is_some_and(is_asleep))
     }
 
     /// Handles a peer becoming unreachable while this node is asleep.
     pub(crate) fn on_lost_asleep(&mut self, id: NodeId) {
         let wakes = match &self.role {
+            // The others may elect a new leader, so this one must check its quorum again.
             Role::Leader(_) => !self.is_quorum(|id| !self.is_lost(id)),
+            // The follower needs its election timer to replace the leader.
             Role::Follower(follower) => follower.leader == Some(id),
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         };
@@ -229,16 +298,17 @@ impl Raft {
         }
     }
 
-    /// Returns whether this node and the peers selected by `has` form a quorum.
-    pub(crate) fn is_quorum(&self, has: impl Fn(NodeId) -> bool) -> bool {
+    /// Returns whether this node and the peers selected by `includes` form a quorum.
+    pub(crate) fn is_quorum(&self, includes: impl Fn(NodeId) -> bool) -> bool {
+        // With 1 for each selected node and 0 for the rest, a quorum reaches 1 only if it is all selected.
         let me = self.config.id;
-        quorum::reached(self.memberships.current(), |id| u64::from(id == me || has(id))) > 0
+        quorum::reached(self.memberships.current(), |id| u64::from(id == me || includes(id))) > 0
     }
 
     /// Handles a peer becoming reachable. The leader needs its reply before it can sleep again.
     pub(crate) fn on_reachable(&mut self, id: NodeId) {
         self.note_reachable(id);
-        if matches!(&self.role, Role::Leader(leader) if leader.peer(id).is_some()) {
+        if self.is_peer(id) {
             self.wake();
         }
     }
@@ -248,25 +318,38 @@ impl Raft {
     /// Releases spare capacity, so that an idle group uses little memory. Called for every heartbeat sent or
     /// received.
     pub(crate) fn shrink(&mut self) {
-        // Skip this if nothing has happened since the last time, or a write is in flight.
-        if self.outbox.is_idle() || !self.outbox.shrink() {
+        // Nothing has happened since the last time.
+        if self.outbox.is_idle() {
             return;
         }
+        // A node with a write in flight is busy, and would only allocate again.
+        let all_writes_durable = self.outbox.shrink();
+        if !all_writes_durable {
+            return;
+        }
+
         self.log.shrink();
         self.applying.shrink();
-        let mut idle = !self.applying.is_busy() && self.pending_reads() == 0;
+        let mut is_idle = !self.applying.is_busy() && self.pending_reads() == 0;
+
         if let Role::Leader(leader) = &mut self.role {
             leader.uncommitted.shrink();
             leader.reads.shrink();
-            leader.peers.iter_mut().for_each(Peer::shrink);
-            idle = idle && leader.uncommitted.is_empty() && leader.peers.iter().all(Peer::has_answered);
+            for peer in &mut leader.peers {
+                peer.shrink();
+            }
+            is_idle = is_idle && leader.uncommitted.is_empty() && leader.peers.iter().all(Peer::has_answered);
         }
-        self.outbox.set_idle(idle);
+
+        // While anything is outstanding, the next heartbeat must try again.
+        self.outbox.set_idle(is_idle);
     }
 
     /// Records an unreachable member. Every role does, so that a future leader does not wait for it either.
     pub(crate) fn note_lost(&mut self, id: NodeId) {
         let membership = self.memberships.current();
+
+        // The list holds each current member at most once, which bounds it (contract rule 13).
         if !self.lost.is_empty() {
             self.lost.retain(|other| *other != id && membership.contains(*other));
         }
@@ -293,21 +376,31 @@ impl Raft {
     /// `commit`, and like every leader's log it ends with an entry of the current term.
     pub(crate) fn may_sleep(&self, from: NodeId, commit: Index, round: u64) -> bool {
         let Role::Follower(follower) = &self.role else { return false };
-        let newest = round > self.round_heard || self.asleep && round == self.round_heard;
-        self.timing.quiesce > 0
-            && newest
-            && follower.leader == Some(from)
-            && !self.is_lost(from)
-            && follower.reads.len() == 0
-            && self.transfer.is_none()
-            && self.log.last() == LogId::new(self.hard_state.term, commit)
-            && self.log.durable() == commit
+
+        // The leader may hold a lease from a later round than this one; see the module's documentation. A
+        // duplicate of the round that put this node to sleep is harmless.
+        let is_duplicate = self.asleep && round == self.round_heard;
+        let is_latest_round = round > self.round_heard || is_duplicate;
+        // The transport has already reported an unreachable leader, so nothing would wake this node again.
+        let has_reachable_leader = follower.leader == Some(from) && !self.is_lost(from);
+        // Forwarded reads and transfers need their timers.
+        let has_no_requests = follower.reads.len() == 0 && self.transfer.is_none();
+        // The same last entry means the same log (Log Matching, paper §5.3).
+        let has_whole_log =
+            self.log.last() == LogId::new(self.hard_state.term, commit) && self.log.durable() == commit;
+
+        self.is_quiescence_enabled()
+            && is_latest_round
+            && has_reachable_leader
+            && has_no_requests
+            && has_whole_log
     }
 
     /// Sleeps at the leader's request, and drops leader stickiness.
     pub(crate) fn sleep_as_follower(&mut self, commit: Index, round: u64) {
         self.commit_up_to(commit);
         self.round_heard = round;
+
         self.heard = None;
         if let Role::Follower(follower) = &mut self.role {
             follower.deadline = Instant(u64::MAX);
@@ -319,8 +412,11 @@ impl Raft {
     /// asleep. A pre-vote changes no term or vote, so it cannot depose a leader that only this node fails to
     /// hear.
     pub(crate) fn wake_leader(&mut self) {
-        if self.timing.quiesce > 0 && self.memberships.current().contains(self.config.id) {
-            let (id, last) = (self.request_ids.next(), self.log.last());
+        // Only a member's request wakes a leader.
+        let is_member = self.memberships.current().contains(self.config.id);
+        if self.is_quiescence_enabled() && is_member {
+            let id = self.request_ids.next();
+            let last = self.log.last();
             self.ask_voters(&Body::PreVote { id, last });
         }
     }
@@ -328,9 +424,15 @@ impl Raft {
 
 impl Peer {
     /// Returns whether the peer needs nothing from the leader, because it is up to date or unreachable.
-    fn has_no_work(&self, last: Index, lost: bool) -> bool {
-        let has_all = self.mode() == Mode::Replicate && self.match_index() == last;
-        (has_all || lost && self.mode() != Mode::Snapshot) && self.load.is_none()
+    fn has_no_work(&self, last: Index, is_lost: bool) -> bool {
+        // A pending log read or snapshot transfer is work even if the peer is unreachable: the driver has yet
+        // to report its result.
+        if self.load.is_some() || self.mode() == Mode::Snapshot {
+            return false;
+        }
+
+        let is_up_to_date = self.mode() == Mode::Replicate && self.match_index() == last;
+        is_up_to_date || is_lost
     }
 }
 

@@ -32,20 +32,23 @@ impl Raft {
     /// If this node is not the leader, a transfer is in progress, or there is no valid target.
     pub(crate) fn transfer(&mut self, token: Token, to: Option<NodeId>) -> Result<(), Rejected> {
         self.refuse_while_transferring()?;
-        let leader_hint = self.leader();
         let Role::Leader(leader) = &self.role else {
-            return Err(Rejected::NotLeader { leader: leader_hint });
+            return Err(Rejected::NotLeader { leader: self.leader() });
         };
+
         let target = match to {
-            Some(id) => {
-                leader.peer(id).filter(|_| self.memberships.current().is_voter(id)).map(|peer| peer.id)
-            }
+            // The target must be another node, and a voter: a learner cannot campaign.
+            Some(id) if leader.peer(id).is_some() && self.memberships.current().is_voter(id) => Some(id),
+            Some(_) => None,
             None => self.furthest_voter(),
         };
         let to = target.ok_or(Rejected::NoSuchVoter)?;
+
+        // If the target has failed, the leader gives up and accepts proposals again (dissertation 3.10).
         let deadline = self.now.plus(self.timing.election);
         self.transfer = Some(Box::new(Transfer { token, to, deadline, told: false }));
         self.outbox.event(Event::Transfer { to: Some(to) });
+
         self.tell_to_campaign();
         self.wake();
         Ok(())
@@ -54,48 +57,64 @@ impl Raft {
     /// Returns the voter with the highest matchIndex, preferring voters that responded recently.
     pub(crate) fn furthest_voter(&self) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
+
         let voters = leader.peers.iter().filter(|peer| self.memberships.current().is_voter(peer.id));
-        let answers = |peer: &Peer| self.now.since(peer.heard) < self.timing.election;
-        voters.max_by_key(|peer| (answers(peer), peer.match_index())).map(|peer| peer.id)
+        // A silent voter may be down, however much of the log it has.
+        let is_responsive = |peer: &Peer| self.now.since(peer.heard) < self.timing.election;
+        voters.max_by_key(|peer| (is_responsive(peer), peer.match_index())).map(|peer| peer.id)
     }
 
-    /// Fails if this leader is transferring its leadership.
+    /// Fails if this leader is transferring its leadership. Its log must stop growing for the target to catch
+    /// up (dissertation 3.10).
     pub(crate) fn refuse_while_transferring(&self) -> Result<(), Rejected> {
-        match (&self.role, &self.transfer) {
-            (Role::Leader(_), Some(transfer)) => Err(Rejected::Transferring { to: transfer.to }),
-            _ => Ok(()),
+        if matches!(self.role, Role::Leader(_))
+            && let Some(transfer) = &self.transfer
+        {
+            return Err(Rejected::Transferring { to: transfer.to });
         }
+        Ok(())
     }
 
     /// Sends TimeoutNow if the target has the whole log. The message may be lost, so it is repeated after
     /// each heartbeat reply.
     pub(crate) fn tell_to_campaign(&mut self) {
-        let last = self.log.last().index;
-        let (Role::Leader(leader), Some(transfer)) = (&mut self.role, &mut self.transfer) else { return };
+        let Role::Leader(leader) = &mut self.role else { return };
+        let Some(transfer) = &mut self.transfer else { return };
+
+        // A target that lacks entries could lose the election to the up-to-date check (paper §5.4.1).
         let to = transfer.to;
-        if leader.peer(to).is_some_and(|peer| peer.match_index() == last) {
-            transfer.told = true;
-            leader.told_to_campaign = true;
-            self.send(to, Body::TimeoutNow);
+        let last = self.log.last().index;
+        let is_caught_up = leader.peer(to).is_some_and(|peer| peer.match_index() == last);
+        if !is_caught_up {
+            return;
         }
+
+        transfer.told = true;
+        // Voters do not withhold their votes from the target, so the lease ends here (dissertation 6.4.1).
+        leader.told_to_campaign = true;
+        self.send(to, Body::TimeoutNow);
     }
 
     /// Aborts the transfer, on timeout or on request.
     pub(crate) fn abort_transfer(&mut self) {
-        let leader = self.leader();
-        if let Some(transfer) = &self.transfer {
-            let nothing_happened = !transfer.told;
-            self.end_transfer(if nothing_happened { Outcome::Refused { leader } } else { Outcome::Unknown });
-        }
+        let Some(transfer) = &self.transfer else { return };
+
+        // Once TimeoutNow is sent, the target may still campaign and win. Until then, nothing has happened.
+        let outcome =
+            if transfer.told { Outcome::Unknown } else { Outcome::Refused { leader: self.leader() } };
+        self.end_transfer(outcome);
     }
 
     /// Resolves the transfer now that the next leader is known, whether or not it is the target.
     pub(crate) fn note_leader_for_transfer(&mut self, leader: NodeId) {
-        if let Some(to) = self.transfer.as_ref().map(|transfer| transfer.to) {
-            self.end_transfer(if leader == to { Outcome::Transferred { to } } else { Outcome::Unknown });
-        }
+        let Some(transfer) = &self.transfer else { return };
+
+        let to = transfer.to;
+        let outcome = if leader == to { Outcome::Transferred { to } } else { Outcome::Unknown };
+        self.end_transfer(outcome);
     }
 
+    /// Resolves the transfer in progress, if any, with `outcome`.
     pub(crate) fn end_transfer(&mut self, outcome: Outcome) {
         if let Some(transfer) = self.transfer.take() {
             self.outbox.resolve(Tokens::one(transfer.token), outcome);
@@ -108,11 +127,14 @@ impl Raft {
     /// # Errors
     /// If `from` cannot be the leader.
     pub(crate) fn on_timeout_now(&mut self, from: NodeId) -> Result<(), Rejected> {
+        // Only the leader of this term may hand over its leadership.
         self.follow(from)?;
-        let voter = self.may_lead();
+
         // If the current term is not yet durable, a new one would only queue behind it. The leader repeats
         // the message.
-        if voter && self.outbox.is_hard_state_durable() {
+        if self.may_lead() && self.outbox.is_hard_state_durable() {
+            // Mark the vote requests as a transfer, or nodes that hear the leader would ignore them
+            // (dissertation 4.2.3).
             self.become_candidate(true);
         }
         Ok(())
