@@ -4,7 +4,7 @@
 //! messages that are impossible under that assumption. Ignoring them hides the fault, so a driver can check
 //! for them.
 
-use crate::{Body, Index, LogId, Message, Raft};
+use crate::{Body, Few, Index, LogId, Message, Raft, Run};
 
 /// Evidence, found by [`Raft::detect_loss`], that durable state was lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,24 +35,25 @@ impl Raft {
         if message.term < self.hard_state.term {
             return None;
         }
+
         let committed = self.commit.max(commit_hint);
-        let conflicts = |id| self.conflicts_with_committed(id, committed);
         let loss = match &message.body {
             Body::Append { prev, entries, .. } => {
-                // Terms never decrease, so the two ends of a run's committed part decide for all of it.
-                let mut ends = entries.iter().flat_map(|run| {
-                    let end = run.last().min(committed).max(run.first());
-                    [run.first(), end].map(|index| LogId::new(run.term(), index))
-                });
-                (*prev != self.log.last() && (conflicts(*prev) || ends.any(conflicts)))
-                    .then_some(Loss::Leader { committed })
+                // The usual case: a leader that has this log's last entry has all of them (Log Matching,
+                // paper §5.3).
+                let extends_log = *prev == self.log.last();
+                let conflicts =
+                    !extends_log && self.append_conflicts_with_committed(*prev, entries, committed);
+                conflicts.then_some(Loss::Leader { committed })
             }
             Body::InstallSnapshot { snapshot } => {
-                conflicts(snapshot.last).then_some(Loss::Leader { committed })
+                let conflicts = self.conflicts_with_committed(snapshot.last, committed);
+                conflicts.then_some(Loss::Leader { committed })
             }
             // The leader caps these commit indexes at what the follower acknowledged.
             Body::Heartbeat { commit, .. } | Body::Commit { commit } => {
-                (*commit > self.log.last().index).then_some(Loss::Local { acknowledged: *commit })
+                let is_beyond_log = *commit > self.log.last().index;
+                is_beyond_log.then_some(Loss::Local { acknowledged: *commit })
             }
             Body::PreVote { .. }
             | Body::PreVoteReply { .. }
@@ -65,18 +66,39 @@ impl Raft {
             | Body::ReadIndexReply { .. }
             | Body::TimeoutNow => None,
         };
+
+        // A malformed message proves nothing. Evidence is rare, so it is cheaper to validate last.
         loss.filter(|_| message.validate().is_ok())
     }
 
-    /// Whether a log that contains `id` must differ from this log at or below `committed`.
+    /// Returns whether the log that an append comes from must differ from this log at or below `committed`.
+    fn append_conflicts_with_committed(&self, prev: LogId, entries: &Few<Run>, committed: Index) -> bool {
+        if self.conflicts_with_committed(prev, committed) {
+            return true;
+        }
+
+        // Terms never decrease, so the two ends of a run's committed part decide for all of it. For a run
+        // that starts above `committed`, its first entry decides.
+        entries.iter().any(|run| {
+            let end = run.last().min(committed).max(run.first());
+            self.conflicts_with_committed(LogId::new(run.term(), run.first()), committed)
+                || self.conflicts_with_committed(LogId::new(run.term(), end), committed)
+        })
+    }
+
+    /// Returns whether a log that contains `id` must differ from this log at or below `committed`.
     fn conflicts_with_committed(&self, id: LogId, committed: Index) -> bool {
+        // Terms never decrease along a log, so no entry after the committed one can have a lower term.
         if id.index > committed {
             return self.log.term_at(committed).is_some_and(|term| id.term < term);
         }
+
+        // The entry is compacted here, but its term cannot have been higher than the base's.
         let base = self.log.base();
         if id.index < base.index {
             return id.term > base.term;
         }
+
         self.log.term_at(id.index).is_some_and(|term| term != id.term)
     }
 }
