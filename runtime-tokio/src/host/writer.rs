@@ -78,17 +78,17 @@ pub(crate) struct Open {
 }
 
 /// The idle time after a commit before the store's idle sync (`settle`).
-const QUIET: Duration = Duration::from_millis(50);
+const MIN_IDLE_TIME: Duration = Duration::from_millis(50);
 
 /// The upper limit of that time on a slow disk.
-const LONGEST_QUIET: Duration = Duration::from_secs(5);
+const MAX_IDLE_TIME: Duration = Duration::from_secs(5);
 
 /// Owns the store. Writes that queue during one commit all go into the next, so a slower disk makes larger
 /// commits.
 pub(super) struct Writer<St> {
     store: St,
     /// The groups to notify of durable writes.
-    handles: BTreeMap<GroupId, (Incarnation, Arc<dyn GroupHandle>)>,
+    groups: BTreeMap<GroupId, OpenGroup>,
     /// The next writes to commit and the next groups to open. At least one of the two is empty.
     batch: Vec<Write>,
     opening: Vec<Opening>,
@@ -102,17 +102,21 @@ pub(super) struct Writer<St> {
     _alive: Alive,
 }
 
+struct OpenGroup {
+    incarnation: Incarnation,
+    handle: Arc<dyn GroupHandle>,
+}
+
 /// The store has failed, and is never written again.
 struct Failed(String);
 
 impl<St: Store> Writer<St> {
     pub(super) fn new(store: St, alive: Alive, meter: Arc<StoreMeter>) -> Self {
-        let (batch, opening) = (Vec::new(), Vec::new());
         Self {
             store,
-            handles: BTreeMap::new(),
-            batch,
-            opening,
+            groups: BTreeMap::new(),
+            batch: Vec::new(),
+            opening: Vec::new(),
             update: None,
             is_update_due: false,
             commit_time: Duration::ZERO,
@@ -121,23 +125,28 @@ impl<St: Store> Writer<St> {
         }
     }
 
-    fn job(&mut self, job: Job) -> Result<(), Failed> {
-        let job = match job {
-            Job::Hint(group, hint) => {
-                return self.guarded(|writer| writer.store.set_commit_hint(group, hint));
-            }
+    /// Runs the queued jobs in order, and leaves no write or opening waiting.
+    fn run_jobs(&mut self, jobs: &mut VecDeque<Job>) -> Result<(), Failed> {
+        for job in jobs.drain(..) {
+            self.run_job(job)?;
+        }
+        self.flush()
+    }
+
+    fn run_job(&mut self, job: Job) -> Result<(), Failed> {
+        match job {
+            // These jobs are gathered, so that many share one commit.
             Job::Write(write, hint) => {
                 self.open_all()?;
                 if let Some(hint) = hint {
-                    self.job(Job::Hint(write.receipt().group(), hint))?;
+                    self.set_commit_hint(write.receipt().group(), hint)?;
                 }
                 self.batch.push(write);
-                return Ok(());
             }
+            Job::Hint(group, hint) => self.set_commit_hint(group, hint)?,
             Job::Open(opening) => {
                 self.commit()?;
                 self.opening.push(opening);
-                return Ok(());
             }
             Job::Metadata(update, urgency) => {
                 match &mut self.update {
@@ -145,38 +154,51 @@ impl<St: Store> Writer<St> {
                     None => self.update = Some(update),
                 }
                 self.is_update_due |= urgency == Urgency::Now;
-                return Ok(());
             }
-            job => job,
-        };
-        // Commit the earlier writes first.
-        self.flush()?;
-        match job {
-            Job::Write(..) | Job::Hint(..) | Job::Open(_) | Job::Metadata(..) => {}
-            Job::Settle => self.settle()?,
+
+            // The others commit the earlier writes first.
+            Job::Settle => {
+                self.flush()?;
+                self.settle()?;
+            }
             Job::Close { group } => {
-                // The host may end before the store is idle, which would lose the last commit hints.
-                if self.handles.remove(&group).is_some() && self.handles.is_empty() {
-                    self.settle()?;
-                }
+                self.flush()?;
+                self.close(group)?;
             }
             Job::Create { group, membership, answer } => {
-                let result = self.guarded(|writer| writer.store.create(group, &membership))?;
-                let _gone = answer.send(result.map_err(GroupError::store));
+                self.flush_and_answer(answer, |store| store.create(group, &membership))?;
             }
-            Job::Remove { group, answer } => {
-                let result = self.guarded(|writer| writer.store.remove(group))?;
-                let _gone = answer.send(result.map_err(GroupError::store));
-            }
-            Job::Groups { answer } => {
-                let result = self.guarded(|writer| writer.store.groups())?;
-                let _gone = answer.send(result.map_err(GroupError::store));
-            }
-            Job::Reclaim { answer } => {
-                let result = self.guarded(|writer| writer.store.reclaim())?;
-                let _gone = answer.send(result.map_err(GroupError::store));
-            }
+            Job::Remove { group, answer } => self.flush_and_answer(answer, |store| store.remove(group))?,
+            Job::Groups { answer } => self.flush_and_answer(answer, |store| store.groups())?,
+            Job::Reclaim { answer } => self.flush_and_answer(answer, Store::reclaim)?,
         }
+        Ok(())
+    }
+
+    fn set_commit_hint(&mut self, group: GroupId, hint: Index) -> Result<(), Failed> {
+        self.guarded(|writer| writer.store.set_commit_hint(group, hint))
+    }
+
+    fn close(&mut self, group: GroupId) -> Result<(), Failed> {
+        let was_open = self.groups.remove(&group).is_some();
+
+        // The host may end before the store is idle, which would lose the last commit hints.
+        if was_open && self.groups.is_empty() {
+            self.settle()?;
+        }
+        Ok(())
+    }
+
+    /// Runs an operation after all earlier jobs, and sends its result or error to the caller.
+    fn flush_and_answer<T>(
+        &mut self,
+        answer: oneshot::Sender<Result<T, GroupError>>,
+        work: impl FnOnce(&mut St) -> Result<T, St::Error>,
+    ) -> Result<(), Failed> {
+        self.flush()?;
+
+        let result = self.guarded(|writer| work(&mut writer.store))?;
+        let _gone = answer.send(result.map_err(GroupError::store));
         Ok(())
     }
 
@@ -193,35 +215,55 @@ impl<St: Store> Writer<St> {
 
     /// Opens all waiting groups, persisting their new incarnations with one commit.
     fn open_all(&mut self) -> Result<(), Failed> {
+        if self.opening.is_empty() {
+            return Ok(());
+        }
         let opening = mem::take(&mut self.opening);
-        let groups: Vec<GroupId> = opening.iter().map(|opening| opening.group).collect();
-        // If opening them together fails, open each separately so that it gets its own error.
-        let together = match groups.len() {
-            0 | 1 => Ok(None),
-            _ => self.guarded(|writer| writer.store.recover_many(&groups)).map(Result::ok),
-        };
-        let (mut recovered, mut failed) = match together {
-            Ok(together) => (together.map(Vec::into_iter), None),
-            Err(failed) => (None, Some(failed)),
-        };
-        for Opening { group, handle, answer } in opening {
-            if failed.is_none() {
-                let known = recovered.as_mut().and_then(Iterator::next);
-                match self.guarded(|writer| writer.open(group, known)) {
-                    Ok(result) => {
-                        if let Ok(open) = &result {
-                            self.handles.insert(group, (open.recovered.incarnation, handle));
-                        }
-                        // A caller that was cancelled queues a close after this job.
-                        let _gone = answer.send(result);
-                        continue;
-                    }
-                    Err(panicked) => failed = Some(panicked),
-                }
+
+        let mut failed = None;
+        let mut recovered = match self.recover_together(&opening) {
+            Ok(recovered) => recovered.into_iter(),
+            Err(panicked) => {
+                failed = Some(panicked);
+                Vec::new().into_iter()
             }
-            let _gone = answer.send(Err(StartError::StorePanicked));
+        };
+
+        for Opening { group, handle, answer } in opening {
+            // After a panic the store is not called again, but every caller still gets an answer.
+            if failed.is_some() {
+                let _gone = answer.send(Err(StartError::StorePanicked));
+                continue;
+            }
+
+            let recovered = recovered.next();
+            let result = match self.guarded(|writer| writer.open(group, recovered)) {
+                Ok(result) => result,
+                Err(panicked) => {
+                    failed = Some(panicked);
+                    Err(StartError::StorePanicked)
+                }
+            };
+
+            if let Ok(open) = &result {
+                self.groups.insert(group, OpenGroup { incarnation: open.recovered.incarnation, handle });
+            }
+            // A caller that was cancelled queues a close after this job.
+            let _gone = answer.send(result);
         }
         failed.map_or(Ok(()), Err)
+    }
+
+    /// Recovers several groups at once. Returns none of them if each has to be recovered separately.
+    fn recover_together(&mut self, opening: &[Opening]) -> Result<Vec<Recovered>, Failed> {
+        if opening.len() < 2 {
+            return Ok(Vec::new());
+        }
+
+        let groups: Vec<GroupId> = opening.iter().map(|opening| opening.group).collect();
+        let recovered = self.guarded(|writer| writer.store.recover_many(&groups))?;
+        // If this fails, recovering each group separately gives it its own error.
+        Ok(recovered.unwrap_or_default())
     }
 
     fn open(&mut self, group: GroupId, recovered: Option<Recovered>) -> Result<Open, StartError> {
@@ -233,6 +275,7 @@ impl<St: Store> Writer<St> {
         Ok(Open { recovered, commit_hint: self.store.commit_hint(group) })
     }
 
+    /// Commits the waiting writes and opens the waiting groups.
     fn flush(&mut self) -> Result<(), Failed> {
         self.commit()?;
         self.open_all()
@@ -245,59 +288,78 @@ impl<St: Store> Writer<St> {
         self.fatal(Store::settle)
     }
 
-    /// Makes the batch durable, together with `metadata`.
-    fn store(&mut self, metadata: Option<&[u8]>) -> Result<(), Failed> {
-        let commit = |writer: &mut Self| match metadata {
-            Some(metadata) => writer.store.commit_with_metadata(&writer.batch, metadata),
-            None if writer.batch.is_empty() => Ok(()),
-            None => writer.store.commit(&writer.batch),
-        };
-        while let Err(error) = self.guarded(commit)? {
-            let failed = Failed(chain(&error));
-            let refused = St::refused(&error).ok_or(failed)?;
-            self.leave_out(refused, &error)?;
-        }
-        Ok(())
-    }
-
+    /// Makes the batch and any update durable, and only then acknowledges the writes.
     fn commit(&mut self) -> Result<(), Failed> {
         let is_update_due = mem::take(&mut self.is_update_due);
         if self.batch.is_empty() && !is_update_due {
             return Ok(());
         }
 
-        let begun = Instant::now();
-        let virtually_begun = tokio::time::Instant::now();
-        let mut stored = None;
-        if let Some(update) = self.update.take() {
-            update.run(&mut |metadata| stored.insert(self.store(Some(metadata))).is_ok());
-        }
-        stored.unwrap_or_else(|| self.store(None))?;
+        let started = Instant::now();
+        let started_on_runtime_clock = tokio::time::Instant::now();
+        self.persist_with_update()?;
+        // There was only an update, or the store refused every write.
         if self.batch.is_empty() {
             return Ok(());
         }
 
-        self.commit_time = virtually_begun.elapsed();
+        self.commit_time = started_on_runtime_clock.elapsed();
         let bytes = self.batch.iter().map(Write::bytes).sum();
-        self.meter.committed(begun.elapsed(), self.batch.len(), bytes);
+        self.meter.committed(started.elapsed(), self.batch.len(), bytes);
+
         self.open_installed()?;
-        // Sort stably by group, so that each group is woken once and keeps its write order.
-        self.batch.sort_by_key(|write| write.receipt().group());
-        let mut merged: Option<(usize, Receipt)> = None;
-        for receipt in self.batch.drain(..).map(Write::into_receipt) {
-            merged = Some(match merged.take() {
-                None => (1, receipt),
-                Some((writes, before)) => match before.merge(receipt) {
-                    Ok(both) => (writes + 1, both),
-                    Err((before, receipt)) => {
-                        hand_in(&self.handles, writes, before);
-                        (1, receipt)
-                    }
-                },
+        self.acknowledge_batch();
+        Ok(())
+    }
+
+    /// Makes the batch durable, in the same commit as the waiting update if that changes the metadata.
+    fn persist_with_update(&mut self) -> Result<(), Failed> {
+        let mut persisted = None;
+        if let Some(update) = self.update.take() {
+            update.run(&mut |metadata| {
+                let result = self.persist(Some(metadata));
+                let is_saved = result.is_ok();
+                persisted = Some(result);
+                is_saved
             });
         }
-        if let Some((writes, receipt)) = merged {
-            hand_in(&self.handles, writes, receipt);
+
+        match persisted {
+            Some(result) => result,
+            None => self.persist(None),
+        }
+    }
+
+    /// Makes the batch durable, together with `metadata`.
+    fn persist(&mut self, metadata: Option<&[u8]>) -> Result<(), Failed> {
+        let commit = |writer: &mut Self| match metadata {
+            Some(metadata) => writer.store.commit_with_metadata(&writer.batch, metadata),
+            None if writer.batch.is_empty() => Ok(()),
+            None => writer.store.commit(&writer.batch),
+        };
+
+        // Retry without a group that the store refused, so that one group cannot stop the rest.
+        while let Err(error) = self.guarded(commit)? {
+            let failed = Failed(chain(&error));
+            let refused = St::refused(&error).ok_or(failed)?;
+            self.stop_refused(refused, &error)?;
+        }
+        Ok(())
+    }
+
+    /// Handles a store that rejected one group's writes but remains usable. Stops only that group.
+    fn stop_refused(&mut self, group: GroupId, why: &St::Error) -> Result<(), Failed> {
+        let len_before = self.batch.len();
+        self.batch.retain(|write| write.receipt().group() != group);
+        if self.batch.len() == len_before {
+            return Err(Failed(format!(
+                "the store rejected a write that it was not given: {}. {STORE_BUG}",
+                chain(why)
+            )));
+        }
+
+        if let Some(open) = self.groups.remove(&group) {
+            open.handle.fail(StopReason::Storage(chain(why).into()));
         }
         Ok(())
     }
@@ -310,63 +372,72 @@ impl<St: Store> Writer<St> {
             Some(Rebase::Compact(_)) | None => None,
         };
         let installed: Vec<_> = self.batch.iter().filter_map(installed).collect();
+
         for (group, last) in installed {
-            // If this fails, the error surfaces when the snapshot is read.
             let opened = self.guarded(|writer| writer.store.snapshots().open(group, last))?;
-            if let (Ok(Some(reader)), Some((_, handle))) = (opened, self.handles.get(&group)) {
-                handle.installed(Box::new(reader));
+            // If it can't be opened, the error surfaces when the snapshot is read.
+            let Ok(Some(reader)) = opened else { continue };
+            if let Some(open) = self.groups.get(&group) {
+                open.handle.installed(Box::new(reader));
             }
         }
         Ok(())
     }
 
-    /// Handles a store that rejected one group's writes but remains usable. Stops only that group.
-    fn leave_out(&mut self, group: GroupId, why: &St::Error) -> Result<(), Failed> {
-        let before = self.batch.len();
-        self.batch.retain(|write| write.receipt().group() != group);
-        if self.batch.len() == before {
-            return Err(Failed(format!(
-                "the store rejected a write that it was not given: {}. {STORE_BUG}",
-                chain(why)
-            )));
+    /// Empties the batch, which must be durable, and gives each group the merged receipt of its writes.
+    fn acknowledge_batch(&mut self) {
+        // Sort stably by group, so that each group is woken once and keeps its write order.
+        self.batch.sort_by_key(|write| write.receipt().group());
+
+        let mut receipts = self.batch.drain(..).map(Write::into_receipt);
+        let Some(mut merged) = receipts.next() else { return };
+        let mut writes = 1;
+        for receipt in receipts {
+            match merged.merge(receipt) {
+                Ok(both) => {
+                    merged = both;
+                    writes += 1;
+                }
+                Err((earlier, later)) => {
+                    deliver_receipt(&self.groups, earlier, writes);
+                    merged = later;
+                    writes = 1;
+                }
+            }
         }
-        if let Some((_, handle)) = self.handles.remove(&group) {
-            handle.fail(StopReason::Storage(chain(why).into()));
-        }
-        Ok(())
+        deliver_receipt(&self.groups, merged, writes);
     }
 
     /// Stops all groups and drops the batch's receipts, so that no write is acknowledged as durable.
     fn fail(&self, Failed(why): Failed) -> ControlFlow<()> {
-        if self.handles.is_empty() {
+        if self.groups.is_empty() {
             error!(%why, "the store failed while no group was open");
         }
+
         let why: Arc<str> = why.into();
-        for (_, handle) in self.handles.values() {
-            handle.fail(StopReason::Storage(why.clone()));
+        for open in self.groups.values() {
+            open.handle.fail(StopReason::Storage(why.clone()));
         }
         ControlFlow::Break(())
     }
 }
 
-fn hand_in(
-    handles: &BTreeMap<GroupId, (Incarnation, Arc<dyn GroupHandle>)>,
-    writes: usize,
-    receipt: Receipt,
-) {
-    // Lookup only. Receipts of an ended incarnation have no recipient.
-    let handle = handles.get(&receipt.group()).filter(|(current, _)| *current == receipt.incarnation());
-    if let Some((_, handle)) = handle {
-        count(&handle.counters().commits, 1);
-        count(&handle.counters().writes, writes);
-        handle.input(Input::Persisted(receipt));
+/// Passes a receipt that covers this many `writes` to its group.
+fn deliver_receipt(groups: &BTreeMap<GroupId, OpenGroup>, receipt: Receipt, writes: usize) {
+    // Receipts of an ended incarnation have no recipient.
+    let Some(OpenGroup { incarnation, handle }) = groups.get(&receipt.group()) else { return };
+    if *incarnation != receipt.incarnation() {
+        return;
     }
+
+    count(&handle.counters().commits, 1);
+    count(&handle.counters().writes, writes);
+    handle.input(Input::Persisted(receipt));
 }
 
 impl<St: Store> Worker<Job> for Writer<St> {
     fn work(&mut self, jobs: &mut VecDeque<Job>) -> ControlFlow<()> {
-        let done = jobs.drain(..).try_for_each(|job| self.job(job)).and_then(|()| self.flush());
-        match done {
+        match self.run_jobs(jobs) {
             Ok(()) => ControlFlow::Continue(()),
             Err(failed) => self.fail(failed),
         }
@@ -374,7 +445,7 @@ impl<St: Store> Worker<Job> for Writer<St> {
 
     fn idle_after(&self) -> Option<Duration> {
         // On a slow disk, the next write would often have to wait for the idle sync.
-        Some((self.commit_time * 4).clamp(QUIET, LONGEST_QUIET))
+        Some((self.commit_time * 4).clamp(MIN_IDLE_TIME, MAX_IDLE_TIME))
     }
 
     fn on_idle(&mut self) -> ControlFlow<()> {
