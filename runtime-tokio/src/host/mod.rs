@@ -198,27 +198,20 @@ impl HostBuilder {
         let runtime = Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         self.snapshots.validate()?;
         let verifier = Verifier::load(self.id, self.run, &store).map_err(StartError::Store)?;
+
         let (alive, ended) = track_threads();
-        let (runner, clock) = (Runner::Threads(runtime.clone()), Clock::Boot);
-        #[cfg(feature = "virtual-time")]
-        let (runner, clock) = match self.duration {
-            Some(duration) => (
-                Runner::Inline(runtime.clone(), duration, self.job_delay),
-                Clock::in_virtual_time(self.drift),
-            ),
-            None => (runner, clock),
-        };
+        let runner = self.runner(&runtime);
+        let clock = self.clock();
         let meters = Meters::new(self.id, self.metrics);
         let queues = start_workers(self.id, &runner, store, &alive, meters.store())?;
+        let scheduler =
+            SnapshotScheduler::with_speedup(self.snapshots, self.max_snapshot_speedup, runner.clone());
+
         let shared = Arc::new(Shared {
             id: self.id,
             transport: self.transport,
             clock,
-            scheduler: SnapshotScheduler::with_speedup(
-                self.snapshots,
-                self.max_snapshot_speedup,
-                runner.clone(),
-            ),
+            scheduler,
             runner,
             runtime,
             groups: GroupTable::default(),
@@ -230,14 +223,33 @@ impl HostBuilder {
             ended: tokio::sync::Mutex::new(ended),
         });
         shared.verifier.attach(&shared);
+
         // Start the transport before any group opens, because it must be started before the first send.
         if let Some(transport) = &shared.transport {
             transport.start(Arc::new(table::Dispatcher::new(&shared)));
         }
+
         if self.metrics != MetricsLevel::Off {
-            shared.runtime.spawn(sampler::run(Arc::downgrade(&shared), Gauges::new(self.id, self.metrics)));
+            let gauges = Gauges::new(self.id, self.metrics);
+            shared.runtime.spawn(sampler::run(Arc::downgrade(&shared), gauges));
         }
         Ok(Host { shared })
+    }
+
+    fn runner(&self, runtime: &Handle) -> Runner {
+        #[cfg(feature = "virtual-time")]
+        if let Some(duration) = &self.duration {
+            return Runner::Inline(runtime.clone(), duration.clone(), self.job_delay.clone());
+        }
+        Runner::Threads(runtime.clone())
+    }
+
+    fn clock(&self) -> Clock {
+        #[cfg(feature = "virtual-time")]
+        if self.duration.is_some() {
+            return Clock::in_virtual_time(self.drift);
+        }
+        Clock::Boot
     }
 }
 
@@ -274,7 +286,8 @@ impl Host {
     /// # Errors
     /// See [`GroupError`]. Fails if the group is open.
     pub async fn remove(&self, group: GroupId) -> Result<(), GroupError> {
-        let _reserved = GroupSlot::take(&self.shared, group).map_err(|why| match why {
+        // Holding the slot keeps the group from being opened meanwhile.
+        let _slot = GroupSlot::take(&self.shared, group).map_err(|why| match why {
             SlotError::Taken => GroupError::Open(group),
             SlotError::Closed => GroupError::Closed,
         })?;
@@ -332,6 +345,7 @@ impl Host {
             stopping.spawn(handle.shutdown());
         }
         while stopping.join_next().await.is_some() {}
+
         self.shared.close().await;
     }
 }
@@ -388,10 +402,13 @@ fn start_workers<St: Store>(
     let reader = reader::Reader::new(store.reader(), alive.clone(), meter.clone());
     let loads =
         runner.spawn_serial(|| format!("quorate-{id}-read"), Kind::Read, ThreadUse::Dedicated, reader)?;
+
     let snapshots: Arc<dyn AnySnapshots> = Arc::new(store.snapshots());
+
     let writer = writer::Writer::new(store, alive.clone(), meter.clone());
     let writes =
         runner.spawn_serial(|| format!("quorate-{id}-store"), Kind::Store, ThreadUse::Dedicated, writer)?;
+
     Ok(StoreQueues { writes, loads, snapshots })
 }
 
@@ -402,7 +419,7 @@ impl Shared {
     }
 
     /// Returns the number of jobs queued for the store.
-    fn store_queue(&self) -> usize {
+    fn store_queue_len(&self) -> usize {
         self.queues().map_or(0, |queues| queues.writes.len())
     }
 
@@ -410,6 +427,7 @@ impl Shared {
         self.ask(|answer| Job::Reclaim { answer }).await
     }
 
+    /// Queues a job for the store writer, and waits for its answer.
     async fn ask<T>(
         &self,
         job: impl FnOnce(oneshot::Sender<Result<T, GroupError>>) -> Job,
@@ -418,6 +436,7 @@ impl Shared {
         let queues = self.queues().ok_or(GroupError::Closed)?;
         queues.writes.send(job(answer)).map_err(|_| GroupError::Closed)?;
         drop(queues);
+
         answered.await.unwrap_or(Err(GroupError::Closed))
     }
 
@@ -426,6 +445,7 @@ impl Shared {
         if let Some(transport) = &self.transport {
             transport.shutdown().await;
         }
+
         drop(lock(&self.queues).take());
         drop(lock(&self.alive).take());
         self.ended.lock().await.wait().await;
@@ -435,8 +455,9 @@ impl Shared {
 /// Cleans up a host that was dropped without a shutdown. No caller remains to wait for that.
 impl Drop for Shared {
     fn drop(&mut self) {
-        let open = lock(&self.queues).is_some();
-        if let Some(transport) = self.transport.take().filter(|_| open) {
+        let was_shut_down = lock(&self.queues).is_none();
+        let Some(transport) = self.transport.take() else { return };
+        if !was_shut_down {
             drop(self.runtime.spawn(transport.shutdown()));
         }
     }

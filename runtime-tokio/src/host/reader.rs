@@ -48,29 +48,47 @@ impl<R: LogReader> Reader<R> {
     pub(super) const fn new(reader: R, alive: Alive, meter: Arc<StoreMeter>) -> Self {
         Self { reader, meter, _alive: alive }
     }
+
+    fn serve(&mut self, request: LoadRequest) {
+        let LoadRequest { group, load, handle, requester } = request;
+        let is_cancelled = matches!(&requester, Requester::Feed(answer) if answer.is_closed());
+        if is_cancelled {
+            return;
+        }
+
+        count(&handle.counters().loads, 1);
+        let started = Instant::now();
+        let result = match self.load(group, &load) {
+            Ok(loaded) => loaded,
+            Err(why) => {
+                handle.fail(StopReason::Storage(why.into()));
+                return;
+            }
+        };
+        self.meter.loaded(started.elapsed());
+
+        match requester {
+            Requester::Core => handle.input(Input::Loaded { id: load.id, result }),
+            Requester::Feed(answer) => {
+                let _gone = answer.send(result);
+            }
+        }
+    }
+
+    /// Reads from the store. Returns a description of the failure if the store fails or panics.
+    fn load(&mut self, group: GroupId, load: &Load) -> Result<Loaded, String> {
+        match catch_unwind(AssertUnwindSafe(|| self.reader.load(group, load))) {
+            Ok(Ok(loaded)) => Ok(loaded),
+            Ok(Err(error)) => Err(chain(&error)),
+            Err(panic) => Err(format!("the store panicked: {}. {STORE_BUG}", panic_message(&*panic))),
+        }
+    }
 }
 
 impl<R: LogReader> Worker<LoadRequest> for Reader<R> {
     fn work(&mut self, requests: &mut VecDeque<LoadRequest>) -> ControlFlow<()> {
-        for LoadRequest { group, load, handle, requester } in requests.drain(..) {
-            if matches!(&requester, Requester::Feed(answer) if answer.is_closed()) {
-                continue;
-            }
-            count(&handle.counters().loads, 1);
-            let begun = Instant::now();
-            let why = match catch_unwind(AssertUnwindSafe(|| self.reader.load(group, &load))) {
-                Ok(Ok(result)) => {
-                    self.meter.loaded(begun.elapsed());
-                    match requester {
-                        Requester::Core => handle.input(Input::Loaded { id: load.id, result }),
-                        Requester::Feed(answer) => drop(answer.send(result)),
-                    }
-                    continue;
-                }
-                Ok(Err(error)) => chain(&error),
-                Err(panic) => format!("the store panicked: {}. {STORE_BUG}", panic_message(&*panic)),
-            };
-            handle.fail(StopReason::Storage(why.into()));
+        for request in requests.drain(..) {
+            self.serve(request);
         }
         ControlFlow::Continue(())
     }

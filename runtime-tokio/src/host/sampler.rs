@@ -12,45 +12,62 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::{GroupHandle, Shared};
 use crate::telemetry::metrics::{Gauges, GroupSample, QueueSample};
 
-/// The sampling interval.
-const EVERY: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Each group's last sample, with the version at which it was taken.
-type Samples = BTreeMap<GroupId, (u64, GroupSample)>;
+type Samples = BTreeMap<GroupId, LastSample>;
 
-/// Runs until the host is gone.
-pub(super) async fn run(host: Weak<Shared>, mut gauges: Gauges) {
-    let mut ticks = interval(EVERY);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut samples = Samples::new();
-    loop {
-        ticks.tick().await;
-        let Some((handles, store)) = host.upgrade().map(|host| (host.groups.all(), host.store_queue()))
-        else {
-            return;
-        };
-        samples = sample_groups(samples, handles).await;
-        gauges.publish(samples.iter().map(|(group, (_, sample))| (*group, sample)), store as u64);
+/// A group's last sample.
+struct LastSample {
+    /// The group's version when the sample was taken.
+    version: u64,
+    sample: GroupSample,
+}
+
+impl LastSample {
+    /// Returns whether the sample still describes a group that is now at `version`.
+    fn is_current(&self, version: u64) -> bool {
+        // The state machine, for example, can finish queued work without the driver running.
+        let had_queued_work = self.sample.queues != QueueSample::default();
+        self.version == version && !had_queued_work
     }
 }
 
-/// Refreshes the samples. Skips unchanged groups, so that thousands of idle ones are not woken. A group that
-/// had queued work is sampled anyway, because the state machine, for example, can finish work without the
-/// driver running.
-async fn sample_groups(mut samples: Samples, handles: Vec<(GroupId, Arc<dyn GroupHandle>)>) -> Samples {
-    let mut now = Samples::new();
+/// Runs until the host is gone.
+pub(super) async fn run(host: Weak<Shared>, mut gauges: Gauges) {
+    let mut ticks = interval(SAMPLE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut samples = Samples::new();
+
+    loop {
+        ticks.tick().await;
+
+        let Some(shared) = host.upgrade() else { return };
+        let handles = shared.groups.all();
+        let store_queue_len = shared.store_queue_len();
+        // Waiting for the groups must not keep the host alive.
+        drop(shared);
+
+        samples = sample_groups(samples, handles).await;
+        gauges.publish(samples.iter().map(|(group, last)| (*group, &last.sample)), store_queue_len as u64);
+    }
+}
+
+/// Refreshes the samples. Skips unchanged groups, so that thousands of idle ones are not woken.
+async fn sample_groups(mut previous: Samples, handles: Vec<(GroupId, Arc<dyn GroupHandle>)>) -> Samples {
+    let mut samples = Samples::new();
     for (group, handle) in handles {
         // Read the version first, so that a concurrent change triggers another sample.
         let version = handle.version();
-        let sample = match samples.remove(&group) {
-            Some((before, sample)) if before == version && sample.queues == QueueSample::default() => {
-                Some(sample)
-            }
+        let sample = match previous.remove(&group) {
+            Some(last) if last.is_current(version) => Some(last.sample),
             _ => handle.sample().await,
         };
-        now.extend(sample.map(|sample| (group, (version, sample))));
+
+        if let Some(sample) = sample {
+            samples.insert(group, LastSample { version, sample });
+        }
     }
-    now
+    samples
 }
 
 #[cfg(test)]
@@ -73,8 +90,8 @@ mod tests {
         }
         assert_eq!((idle.asked.load(Relaxed), busy.asked.load(Relaxed)), (1, 5));
         // It is still told about; one that is gone is not.
-        assert_eq!(samples[&GroupId(1)].1.term, 1);
-        assert_eq!(samples[&GroupId(2)].1.term, 5);
+        assert_eq!(samples[&GroupId(1)].sample.term, 1);
+        assert_eq!(samples[&GroupId(2)].sample.term, 5);
         samples = sample_groups(samples, handles().split_off(1)).await;
         assert!(!samples.contains_key(&GroupId(1)));
     }
@@ -85,12 +102,12 @@ mod tests {
         let handles = || -> Vec<(GroupId, Arc<dyn GroupHandle>)> { vec![(GroupId(1), handle.clone())] };
         handle.reads.store(3, Relaxed);
         let mut samples = sample_groups(Samples::new(), handles()).await;
-        assert_eq!(samples[&GroupId(1)].1.queues.reads, 3);
+        assert_eq!(samples[&GroupId(1)].sample.queues.reads, 3);
         // They are answered without a turn.
         handle.reads.store(0, Relaxed);
         for _ in 0..3 {
             samples = sample_groups(samples, handles()).await;
-            assert_eq!(samples[&GroupId(1)].1.queues.reads, 0);
+            assert_eq!(samples[&GroupId(1)].sample.queues.reads, 0);
         }
         assert_eq!(handle.asked.load(Relaxed), 2);
     }

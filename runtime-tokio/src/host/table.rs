@@ -20,6 +20,7 @@ pub(crate) struct GroupTable {
 
 #[derive(Default)]
 struct State {
+    /// A group has no handle while it is being opened or removed.
     groups: BTreeMap<GroupId, Option<Arc<dyn GroupHandle>>>,
     /// Peers that the transport reported as reachable or delivered a message from, and has not lost since.
     reachable: BTreeSet<NodeId>,
@@ -32,7 +33,7 @@ impl State {
         self.groups.values().flatten().cloned().collect()
     }
 
-    fn of(&self, group: GroupId) -> Option<Arc<dyn GroupHandle>> {
+    fn handle(&self, group: GroupId) -> Option<Arc<dyn GroupHandle>> {
         self.groups.get(&group).cloned().flatten()
     }
 }
@@ -71,22 +72,27 @@ impl GroupTable {
     /// reachability in no other way.
     fn route_from(&self, from: NodeId, group: GroupId) -> Option<Arc<dyn GroupHandle>> {
         let state = self.read();
-        let (handle, known) = (state.of(group), state.reachable.contains(&from));
+        let handle = state.handle(group);
+        let is_known_reachable = state.reachable.contains(&from);
         drop(state);
-        if !known {
+
+        if !is_known_reachable {
             self.write().reachable.insert(from);
         }
         handle
     }
 
-    /// Records a peer's reachability, and returns the groups to notify.
-    fn set_unreachable(&self, peer: NodeId, lost: bool) -> Vec<Arc<dyn GroupHandle>> {
+    /// Records that a peer is reachable, and returns the groups to notify.
+    fn mark_reachable(&self, peer: NodeId) -> Vec<Arc<dyn GroupHandle>> {
         let mut state = self.write();
-        if lost {
-            state.reachable.remove(&peer);
-        } else {
-            state.reachable.insert(peer);
-        }
+        state.reachable.insert(peer);
+        state.handles()
+    }
+
+    /// Records that a peer is unreachable, and returns the groups to notify.
+    fn mark_unreachable(&self, peer: NodeId) -> Vec<Arc<dyn GroupHandle>> {
+        let mut state = self.write();
+        state.reachable.remove(&peer);
         state.handles()
     }
 
@@ -124,6 +130,7 @@ impl GroupSlot {
         if state.groups.contains_key(&group) {
             return Err(SlotError::Taken);
         }
+
         state.groups.insert(group, None);
         Ok(Self { host: Arc::downgrade(host), group })
     }
@@ -136,6 +143,7 @@ impl GroupSlot {
         if state.closed {
             return Err(SlotError::Closed);
         }
+
         state.groups.insert(self.group, Some(handle));
         Ok(())
     }
@@ -160,7 +168,7 @@ impl Dispatcher {
     }
 
     fn handle(&self, group: GroupId) -> Option<Arc<dyn GroupHandle>> {
-        self.0.upgrade()?.groups.read().of(group)
+        self.0.upgrade()?.groups.read().handle(group)
     }
 }
 
@@ -178,26 +186,28 @@ impl Inbound for Dispatcher {
 
     fn unreachable(&self, peer: NodeId) {
         let Some(host) = self.0.upgrade() else { return };
-        for handle in host.groups.set_unreachable(peer, true) {
+        for handle in host.groups.mark_unreachable(peer) {
             handle.unreachable(peer);
         }
     }
 
     fn ended(&self, peer: NodeId) {
         let Some(host) = self.0.upgrade() else { return };
-        for handle in host.groups.set_unreachable(peer, true) {
+        for handle in host.groups.mark_unreachable(peer) {
             handle.ended(peer);
         }
     }
 
     fn silent(&self, peer: NodeId) {
         let Some(host) = self.0.upgrade() else { return };
-        host.groups.all().into_iter().for_each(|(_, handle)| handle.silent(peer));
+        for (_, handle) in host.groups.all() {
+            handle.silent(peer);
+        }
     }
 
     fn reachable(&self, peer: NodeId) {
         let Some(host) = self.0.upgrade() else { return };
-        for handle in host.groups.set_unreachable(peer, false) {
+        for handle in host.groups.mark_reachable(peer) {
             handle.reachable(peer);
         }
     }
@@ -208,17 +218,19 @@ impl Inbound for Dispatcher {
         from: NodeId,
         request: Bytes,
     ) -> BoxFuture<Result<Bytes, ForwardError>> {
-        if let Some(record) =
-            self.0.upgrade().and_then(|host| host.verifier.receive_checkpoint(from, &request))
-        {
+        // A peer's run position is meant for the host, whichever group the request names.
+        let record = self.0.upgrade().and_then(|host| host.verifier.receive_position(from, &request));
+        if let Some(record) = record {
             return Box::pin(async move {
                 record.await;
                 Ok(Bytes::new())
             });
         }
+
         if let Some(handle) = self.handle(group) {
             return handle.forwarded(from, request);
         }
+
         let to = self.0.upgrade().map_or(NodeId(0), |host| host.id);
         let why = format!("group {group} is not open on that node");
         Box::pin(async move { Err(ForwardError::NotDelivered { to, why }) })

@@ -53,14 +53,20 @@ impl Update {
     /// Calls `save` if the history changes. It stores new metadata, and returns whether that succeeded.
     pub(crate) fn run(self, save: &mut dyn FnMut(&[u8]) -> bool) {
         let Self { verifier, changes } = self;
-        let apply =
-            |history: &mut History| changes.into_iter().map(|change| change(history)).collect::<Vec<_>>();
-        let Some(((answers, changed), durable)) = verifier.preview(apply).zip(verifier.0.history.as_ref())
-        else {
-            return;
+        let Some(durable) = &verifier.0.history else { return };
+        let apply_all = |history: &mut History| {
+            let mut answers = Vec::new();
+            for change in changes {
+                answers.push(change(history));
+            }
+            answers
         };
+        let Some(Preview { result: answers, changed }) = verifier.preview(apply_all) else { return };
+
+        // Nobody sees a change before it is durable, so that a crash never looks like lost state (decision 34).
         if let Some(changed) = changed {
-            if !save(&changed.to_bytes()) {
+            let is_saved = save(&changed.to_bytes());
+            if !is_saved {
                 return;
             }
             *lock(durable) = changed;
@@ -71,12 +77,22 @@ impl Update {
         if let Some(why) = fenced {
             verifier.fence(why);
         }
-        answers.into_iter().for_each(|answer| answer());
+
+        for answer in answers {
+            answer();
+        }
     }
 }
 
 /// Changes a history, and returns what to call once that is durable.
 type Change = Box<dyn FnOnce(&mut History) -> Box<dyn FnOnce()> + Send>;
+
+/// The outcome of a change that was applied to a copy of the history.
+struct Preview<T> {
+    result: T,
+    /// The copy, if it differs from the durable history and so has to be stored.
+    changed: Option<History>,
+}
 
 /// Verifies this host and its peers against each other's run history. Cheap to clone.
 #[derive(Clone)]
@@ -91,9 +107,10 @@ struct Inner {
     fenced: OnceLock<StateMismatch>,
     /// The group that the store's own origin belongs to. Only its commits confirm the origin.
     origin_group: Option<GroupId>,
-    /// Whether an entry of that group, or without one of any group, was committed during this run.
+    /// Whether an entry of that group was committed during this run. Without an origin, any group counts.
     confirmed: AtomicBool,
-    checkpoint_scheduled: AtomicBool,
+    /// Whether a task is waiting to advance the run position.
+    advance_scheduled: AtomicBool,
     /// The last refusal logged for each peer, because a refused peer keeps reconnecting.
     reported: Mutex<BTreeMap<NodeId, StateMismatch>>,
 }
@@ -112,7 +129,7 @@ impl Verifier {
             fenced: OnceLock::new(),
             origin_group: store.origin().map(|(group, _)| group),
             confirmed: AtomicBool::new(false),
-            checkpoint_scheduled: AtomicBool::new(false),
+            advance_scheduled: AtomicBool::new(false),
             reported: Mutex::default(),
         })))
     }
@@ -135,64 +152,88 @@ impl Verifier {
 
     /// Takes this host out of the protocol at once, records why, and stops its groups.
     pub(crate) fn fence(&self, why: StateMismatch) {
-        let (Ok(()), Some(host)) = (self.0.fenced.set(why), self.host()) else { return };
+        let is_first_reason = self.0.fenced.set(why).is_ok();
+        if !is_first_reason {
+            return;
+        }
+        let Some(host) = self.host() else { return };
         host.meters.state_mismatch();
+
         let this = self.clone();
         host.runtime.spawn(async move {
             // The groups stop even if the store cannot record it.
             let _recorded = this.update(move |history| history.fence(why)).await;
             sleep(LINGER).await;
-            for (_, handle) in this.host().iter().flat_map(|host| host.groups.all()) {
+
+            let Some(host) = this.host() else { return };
+            for (_, handle) in host.groups.all() {
                 handle.fail(StopReason::Storage(why.to_string().into()));
             }
         });
     }
 
-    /// Notes that a group's commit index advanced, and schedules a checkpoint.
+    /// Notes that a group's commit index advanced, and schedules an advance of the run position.
     pub(crate) fn committed(&self, group: GroupId) {
-        if !self.0.confirmed.load(Relaxed) && self.0.origin_group.is_none_or(|origin| origin == group) {
+        let confirms_origin = self.0.origin_group.is_none_or(|origin| origin == group);
+        if confirms_origin && !self.0.confirmed.load(Relaxed) {
             self.0.confirmed.store(true, Relaxed);
         }
-        if self.0.checkpoint_scheduled.load(Relaxed) || self.0.checkpoint_scheduled.swap(true, Relaxed) {
+
+        // Most commits find it scheduled, and need not write to the flag.
+        if self.0.advance_scheduled.load(Relaxed) {
             return;
         }
+        let was_scheduled = self.0.advance_scheduled.swap(true, Relaxed);
+        if was_scheduled {
+            return;
+        }
+
         let Some(host) = self.host().filter(|host| host.transport.is_some()) else { return };
         let this = self.clone();
         host.runtime.spawn(async move {
             sleep(CHECKPOINT_DELAY).await;
-            this.0.checkpoint_scheduled.store(false, Relaxed);
-            this.checkpoint().await;
+            this.0.advance_scheduled.store(false, Relaxed);
+            this.advance_position().await;
         });
     }
 
-    async fn checkpoint(&self) -> Option<()> {
+    /// Advances the position within this run and, once that is durable, sends it to the peers. They can then detect a
+    /// copy of the store that was made earlier in the same run (decision 34).
+    async fn advance_position(&self) {
+        let Some(history) = &self.0.history else { return };
         // Only peers that completed a handshake understand the request.
-        let peers = lock(self.0.history.as_ref()?).peers();
+        let peers = lock(history).peers();
         if peers.is_empty() {
-            return None;
+            return;
         }
-        let position = self.update_with(Urgency::WithNextCommit, |history| {
+
+        let advance = |history: &mut History| {
             history.checkpoint();
             history.position()
-        });
-        let position = position.await.ok()??;
+        };
+        let advanced = self.update_with(Urgency::WithNextCommit, advance).await;
+        let Ok(Some(position)) = advanced else { return };
+
+        let Some(host) = self.host() else { return };
+        let Some(transport) = &host.transport else { return };
         let request = Bytes::from([&Kind::Checkpoint.head()[..], &position.to_bytes()].concat());
-        let host = self.host()?;
-        let absent = host.groups.unreachable_among(peers.iter().copied());
-        for peer in peers.into_iter().filter(|peer| !absent.contains(peer)) {
-            host.runtime.spawn(host.transport.as_ref()?.forward(GroupId(0), peer, request.clone()));
+        let unreachable = host.groups.unreachable_among(peers.iter().copied());
+        for peer in peers {
+            if !unreachable.contains(&peer) {
+                host.runtime.spawn(transport.forward(GroupId(0), peer, request.clone()));
+            }
         }
-        Some(())
     }
 
-    /// Returns a future that records the checkpoint in `request`, or `None` if the request is something else.
-    pub(crate) fn receive_checkpoint(&self, peer: NodeId, request: &[u8]) -> Option<BoxFuture<()>> {
-        let position = Position::from_bytes(request.strip_prefix(&Kind::Checkpoint.head())?)?;
+    /// Returns a future that records the run position in `request`, or `None` if the request is something else.
+    pub(crate) fn receive_position(&self, peer: NodeId, request: &[u8]) -> Option<BoxFuture<()>> {
+        let body = request.strip_prefix(&Kind::Checkpoint.head())?;
+        let position = Position::from_bytes(body)?;
+
         let this = self.clone();
         Some(Box::pin(async move {
-            let _recorded = this
-                .update_with(Urgency::WithNextCommit, move |history| history.advance(peer, position))
-                .await;
+            let advance = move |history: &mut History| history.advance(peer, position);
+            let _recorded = this.update_with(Urgency::WithNextCommit, advance).await;
         }))
     }
 
@@ -212,49 +253,68 @@ impl Verifier {
         change: impl Fn(&mut History) -> T + Send + 'static,
     ) -> Result<T, BoxError> {
         const CLOSED: &str = "the store is closed or has failed";
-        if let (result, None) = self.preview(&change).ok_or(CLOSED)? {
+
+        if let Preview { result, changed: None } = self.preview(&change).ok_or(CLOSED)? {
             return Ok(result);
         }
 
         let (answer, answered) = oneshot::channel();
         let change: Change = Box::new(move |history| {
             let result = change(history);
-            Box::new(move || drop(answer.send(result)))
+            Box::new(move || {
+                let _gone = answer.send(result);
+            })
         });
 
-        let job = Job::Metadata(Update { verifier: self.clone(), changes: vec![change] }, urgency);
-        self.host().and_then(|host| host.queues()?.writes.send(job).ok()).ok_or(CLOSED)?;
+        let update = Update { verifier: self.clone(), changes: vec![change] };
+        self.enqueue(update, urgency).ok_or(CLOSED)?;
         Ok(answered.await.map_err(|_| CLOSED)?)
     }
 
-    /// Applies `change` to a copy of the history. Returns the copy too if it has to be stored.
-    fn preview<T>(&self, change: impl FnOnce(&mut History) -> T) -> Option<(T, Option<History>)> {
+    /// Queues `update` for the store writer. Returns `None` if the store is closed or has failed.
+    fn enqueue(&self, update: Update, urgency: Urgency) -> Option<()> {
+        let host = self.host()?;
+        let queues = host.queues()?;
+        queues.writes.send(Job::Metadata(update, urgency)).ok()
+    }
+
+    /// Applies `change` to a copy of the history. Returns `None` if the store keeps no metadata.
+    fn preview<T>(&self, change: impl FnOnce(&mut History) -> T) -> Option<Preview<T>> {
         let mut durable = lock(self.0.history.as_ref()?);
         // This flag needs no write of its own.
         if self.0.confirmed.load(Relaxed) {
             durable.confirm();
         }
+
         let mut copy = durable.clone();
         copy.begin(self.0.run);
         let result = change(&mut copy);
-        Some((result, (copy != *durable).then_some(copy)))
+
+        let changed = (copy != *durable).then_some(copy);
+        Some(Preview { result, changed })
     }
 
+    /// Logs the verdict on a peer, and counts a refusal unless it repeats the last one.
     fn report(&self, peer: NodeId, verdict: Result<(), StateMismatch>) {
         let mut reported = lock(&self.0.reported);
-        match verdict {
-            Ok(()) => {
-                reported.remove(&peer);
-                debug!(node = %self.0.id, "admitted node {peer}");
-            }
-            // A fenced host logs the reason when it stops.
-            Err(why) if self.fenced().is_none() && reported.insert(peer, why) != Some(why) => {
-                warn!(node = %self.0.id, %peer, "refusing a peer: {why}");
-                if let Some(host) = self.host() {
-                    host.meters.state_mismatch();
-                }
-            }
-            Err(_) => {}
+        let Err(why) = verdict else {
+            reported.remove(&peer);
+            debug!(node = %self.0.id, "admitted node {peer}");
+            return;
+        };
+
+        // A fenced host logs the reason when it stops.
+        if self.fenced().is_some() {
+            return;
+        }
+        let last_reported = reported.insert(peer, why);
+        if last_reported == Some(why) {
+            return;
+        }
+
+        warn!(node = %self.0.id, %peer, "refusing a peer: {why}");
+        if let Some(host) = self.host() {
+            host.meters.state_mismatch();
         }
     }
 
@@ -270,10 +330,11 @@ impl Handshake for Verifier {
     }
 
     fn admit(&self, peer: NodeId, greeting: Bytes) -> BoxFuture<Result<(), BoxError>> {
-        let (this, me) = (self.clone(), self.0.id);
+        let this = self.clone();
+        let own_id = self.0.id;
         Box::pin(async move {
             let theirs = History::from_bytes(&greeting)?;
-            let verdict = this.update(move |history| history.admit(me, peer, &theirs)).await?;
+            let verdict = this.update(move |history| history.admit(own_id, peer, &theirs)).await?;
             this.report(peer, verdict);
             Ok(verdict?)
         })
