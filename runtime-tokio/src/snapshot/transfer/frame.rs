@@ -41,9 +41,26 @@ use crate::{
 const MAGIC: &[u8; 4] = b"QSNP";
 const VERSION: u8 = 1;
 
+/// The first byte of each frame.
+mod kind {
+    pub(super) const INSTALL: u8 = 1;
+    pub(super) const STAGE: u8 = 2;
+    pub(super) const RELAY: u8 = 3;
+    pub(super) const CHUNK: u8 = 4;
+    pub(super) const END: u8 = 5;
+    pub(super) const ADOPT: u8 = 6;
+    pub(super) const PREPARE: u8 = 7;
+    pub(super) const ACCEPT: u8 = 16;
+    pub(super) const HOLDS: u8 = 17;
+    pub(super) const ALIVE: u8 = 18;
+    pub(super) const DONE: u8 = 19;
+    pub(super) const REFUSED: u8 = 20;
+}
+
 const MAX_BODY: usize = MAX_CHUNK + 64;
-const HEAD: usize = 5;
-const SUM: usize = 4;
+/// A frame's kind and the length of its body.
+const HEAD_LEN: usize = 5;
+const CHECKSUM_LEN: usize = 4;
 
 /// The term of a transfer that is made for no leader, and accepts a snapshot of any term. It never reaches
 /// a core.
@@ -166,18 +183,18 @@ impl fmt::Display for Reason {
 impl Frame {
     const fn kind(&self) -> u8 {
         match self {
-            Self::Install(_) => 1,
-            Self::Stage(_) => 2,
-            Self::Relay { .. } => 3,
-            Self::Chunk { .. } => 4,
-            Self::End => 5,
-            Self::Adopt(_) => 6,
-            Self::Prepare { .. } => 7,
-            Self::Accept { .. } => 16,
-            Self::Holds(_) => 17,
-            Self::Alive { .. } => 18,
-            Self::Done(_) => 19,
-            Self::Refused { .. } => 20,
+            Self::Install(_) => kind::INSTALL,
+            Self::Stage(_) => kind::STAGE,
+            Self::Relay { .. } => kind::RELAY,
+            Self::Chunk { .. } => kind::CHUNK,
+            Self::End => kind::END,
+            Self::Adopt(_) => kind::ADOPT,
+            Self::Prepare { .. } => kind::PREPARE,
+            Self::Accept { .. } => kind::ACCEPT,
+            Self::Holds(_) => kind::HOLDS,
+            Self::Alive { .. } => kind::ALIVE,
+            Self::Done(_) => kind::DONE,
+            Self::Refused { .. } => kind::REFUSED,
         }
     }
 
@@ -209,9 +226,21 @@ impl Frame {
             Self::Chunk { bytes, .. } => bytes.len(),
             _ => 256,
         };
-        let mut out = BytesMut::with_capacity(HEAD + 64 + room);
+        let mut out = BytesMut::with_capacity(HEAD_LEN + 64 + room);
+
         out.put_u8(self.kind());
+        // The length is filled in once it is known.
         out.put_u32_le(0);
+        self.encode_body(&mut out);
+        let len = u32::try_from(out.len() - HEAD_LEN).unwrap_or(u32::MAX);
+        out[1..HEAD_LEN].copy_from_slice(&len.to_le_bytes());
+
+        let checksum = crc32c::crc32c(&out);
+        out.put_u32_le(checksum);
+        out
+    }
+
+    fn encode_body(&self, out: &mut BytesMut) {
         match self {
             Self::Install(header)
             | Self::Stage(header)
@@ -243,66 +272,67 @@ impl Frame {
                 out.put_slice(&text.as_bytes()[..text.len().min(MAX_TEXT)]);
             }
         }
-        let len = u32::try_from(out.len() - HEAD).unwrap_or(u32::MAX);
-        out[1..HEAD].copy_from_slice(&len.to_le_bytes());
-        let sum = crc32c::crc32c(&out);
-        out.put_u32_le(sum);
-        out
     }
 
     pub(crate) fn decode(kind: u8, mut body: Bytes) -> Result<Self, FrameError> {
-        let size = FrameError::Size(kind);
-        let exactly =
-            |body: &Bytes, len: usize| if body.len() == len { Ok(()) } else { Err(FrameError::Size(kind)) };
+        let check_size = |is_valid: bool| if is_valid { Ok(()) } else { Err(FrameError::Size(kind)) };
+
         let frame = match kind {
-            1 => Self::Install(header(kind, body)?),
-            2 => Self::Stage(header(kind, body)?),
-            3 => {
-                exactly(&body, 24)?;
-                let (target, least, term) = (body.get_u64_le(), body.get_u64_le(), body.get_u64_le());
-                Self::Relay { target: NodeId(target), least: Index(least), term: Term(term) }
+            kind::INSTALL => Self::Install(decode_header(kind, body)?),
+            kind::STAGE => Self::Stage(decode_header(kind, body)?),
+            kind::RELAY => {
+                check_size(body.len() == 24)?;
+                let target = NodeId(body.get_u64_le());
+                let least = Index(body.get_u64_le());
+                let term = Term(body.get_u64_le());
+                Self::Relay { target, least, term }
             }
-            4 if body.len() > 8 && body.len() <= 8 + MAX_CHUNK => {
-                Self::Chunk { offset: body.get_u64_le(), bytes: body }
+            kind::CHUNK => {
+                check_size(body.len() > 8 && body.len() <= 8 + MAX_CHUNK)?;
+                let offset = body.get_u64_le();
+                Self::Chunk { offset, bytes: body }
             }
-            4 => return Err(size),
-            5 => {
-                exactly(&body, 0)?;
+            kind::END => {
+                check_size(body.is_empty())?;
                 Self::End
             }
-            6 => Self::Adopt(header(kind, body)?),
-            7 => {
-                exactly(&body, 24)?;
-                let (index, base_term, term) = (body.get_u64_le(), body.get_u64_le(), body.get_u64_le());
-                Self::Prepare { base: LogId::new(Term(base_term), Index(index)), term: Term(term) }
+            kind::ADOPT => Self::Adopt(decode_header(kind, body)?),
+            kind::PREPARE => {
+                check_size(body.len() == 24)?;
+                let base_index = Index(body.get_u64_le());
+                let base_term = Term(body.get_u64_le());
+                let term = Term(body.get_u64_le());
+                Self::Prepare { base: LogId::new(base_term, base_index), term }
             }
-            16 => {
-                exactly(&body, 8)?;
+            kind::ACCEPT => {
+                check_size(body.len() == 8)?;
                 Self::Accept { offset: body.get_u64_le() }
             }
-            17 => Self::Holds(header(kind, body)?),
-            18 => {
-                exactly(&body, 8)?;
+            kind::HOLDS => Self::Holds(decode_header(kind, body)?),
+            kind::ALIVE => {
+                check_size(body.len() == 8)?;
                 Self::Alive { bytes: body.get_u64_le() }
             }
-            19 => Self::Done(header(kind, body)?),
-            20 if !body.is_empty() => {
+            kind::DONE => Self::Done(decode_header(kind, body)?),
+            kind::REFUSED => {
+                check_size(!body.is_empty())?;
                 let reason = Reason::from_code(body.get_u8());
                 let text = String::from_utf8_lossy(&body[..body.len().min(MAX_TEXT)]).into_owned();
                 Self::Refused { reason, text }
             }
-            20 => return Err(size),
-            kind => return Err(FrameError::Kind(kind)),
+            unknown => return Err(FrameError::Kind(unknown)),
         };
         Ok(frame)
     }
 }
 
-fn header(kind: u8, mut body: Bytes) -> Result<SnapshotHeader, FrameError> {
+fn decode_header(kind: u8, mut body: Bytes) -> Result<SnapshotHeader, FrameError> {
     if body.len() < 12 {
         return Err(FrameError::Size(kind));
     }
-    let (bytes, checksum) = (body.get_u64_le(), body.get_u32_le());
+    let bytes = body.get_u64_le();
+    let checksum = body.get_u32_le();
+
     let message = wire::decode(&body)?;
     let Body::InstallSnapshot { snapshot } = message.body else { return Err(FrameError::NotInstall) };
     Ok(SnapshotHeader { term: message.term, info: SnapshotInfo { snapshot: *snapshot, bytes, checksum } })
@@ -314,6 +344,7 @@ pub(crate) async fn open<W: AsyncWrite + Unpin>(stream: &mut W, first: &Frame) -
     out.put_slice(MAGIC);
     out.put_u8(VERSION);
     out.put_slice(&first.encode());
+
     stream.write_all(&out).await?;
     Ok(stream.flush().await?)
 }
@@ -322,6 +353,7 @@ pub(crate) async fn open<W: AsyncWrite + Unpin>(stream: &mut W, first: &Frame) -
 pub(crate) async fn read_opening<R: AsyncRead + Unpin>(stream: &mut R) -> Result<Frame, TransferError> {
     let mut opening = [0; 5];
     stream.read_exact(&mut opening).await?;
+
     let [magic @ .., version] = opening;
     if magic != *MAGIC {
         return Err(FrameError::Magic.into());
@@ -329,6 +361,7 @@ pub(crate) async fn read_opening<R: AsyncRead + Unpin>(stream: &mut R) -> Result
     if version != VERSION {
         return Err(FrameError::Version { found: version }.into());
     }
+
     read(stream).await
 }
 
@@ -340,18 +373,22 @@ pub(crate) async fn write<W: AsyncWrite + Unpin>(stream: &mut W, frame: &Frame) 
 
 /// Reads one frame.
 pub(crate) async fn read<R: AsyncRead + Unpin>(stream: &mut R) -> Result<Frame, TransferError> {
-    let mut head = [0; HEAD];
+    let mut head = [0; HEAD_LEN];
     stream.read_exact(&mut head).await?;
+
     let [kind, length @ ..] = head;
     let len = usize::try_from(u32::from_le_bytes(length)).unwrap_or(usize::MAX);
     if len > MAX_BODY {
         return Err(FrameError::Long { len, most: MAX_BODY }.into());
     }
-    let mut body = vec![0; len + SUM];
+
+    let mut body = vec![0; len + CHECKSUM_LEN];
     stream.read_exact(&mut body).await?;
-    let sum: [u8; SUM] = body.last_chunk().copied().unwrap_or_default();
+    let checksum: [u8; CHECKSUM_LEN] = body.last_chunk().copied().unwrap_or_default();
     body.truncate(len);
-    let (expected, found) = (u32::from_le_bytes(sum), crc32c::crc32c_append(crc32c::crc32c(&head), &body));
+
+    let expected = u32::from_le_bytes(checksum);
+    let found = crc32c::crc32c_append(crc32c::crc32c(&head), &body);
     if expected != found {
         return Err(FrameError::Checksum { expected, found }.into());
     }

@@ -59,12 +59,12 @@ pub(crate) struct OutgoingSnapshot {
 }
 
 /// The maximum number of consecutive attempts without progress.
-const ATTEMPTS: u32 = 4;
+const MAX_ATTEMPTS: u32 = 4;
 /// The pause before the second attempt. It doubles each time.
-const PAUSE: Duration = Duration::from_millis(250);
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 /// The maximum number of helpers to ask.
-const HELPERS: usize = 2;
+const MAX_HELPERS: usize = 2;
 /// Keeps an unreachable peer from delaying a request to the others.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -73,8 +73,11 @@ impl OutgoingSnapshot {
     /// snapshot's last index, which may differ if a helper sent its own. Drop the future to cancel, for
     /// example when this node loses leadership or the peer catches up by other means.
     pub(crate) async fn run(self) -> Result<Index, TransferError> {
-        let (node, group, to) = (self.id, self.group, self.to);
-        let result = self.bring().await;
+        let node = self.id;
+        let group = self.group;
+        let to = self.to;
+
+        let result = self.transfer().await;
         match &result {
             Ok(header) => {
                 add(&self.scheduler.tracker.sent, 1);
@@ -90,12 +93,13 @@ impl OutgoingSnapshot {
         result.map(|header| header.info.snapshot.last.index)
     }
 
-    async fn bring(&self) -> Result<SnapshotHeader, TransferError> {
+    /// Decides whether this node or a helper sends the snapshot, and falls back on the other (decision 14).
+    async fn transfer(&self) -> Result<SnapshotHeader, TransferError> {
         if !self.may_send_own {
-            let why = || {
+            let relayed = self.ask_helpers().await;
+            return relayed.ok_or_else(|| {
                 TransferError::Abandoned("this node's state is disputed, and no other has a snapshot".into())
-            };
-            return self.ask_others().await.ok_or_else(why);
+            });
         }
 
         let source = self.scheduler.limits.source;
@@ -103,37 +107,40 @@ impl OutgoingSnapshot {
             SnapshotSourcing::WhenBusy => self.scheduler.sending.clone().try_acquire_owned().ok(),
             SnapshotSourcing::Never | SnapshotSourcing::Always => None,
         };
-        let ask = match source {
+        let asks_helpers_first = match source {
             SnapshotSourcing::Never => false,
             SnapshotSourcing::WhenBusy => permit.is_none(),
             SnapshotSourcing::Always => true,
         };
-        if ask && let Some(header) = self.ask_others().await {
-            return Ok(header);
+        if asks_helpers_first {
+            let relayed = self.ask_helpers().await;
+            if let Some(header) = relayed {
+                return Ok(header);
+            }
         }
+
         let permit = match permit {
             Some(permit) => permit,
-            None => self
-                .scheduler
-                .sending
-                .clone()
-                .acquire_owned()
-                .await
-                .map_err(|_closed| TransferError::Abandoned("the node is stopping".into()))?,
+            None => self.wait_for_permit().await?,
         };
+        let may_still_ask = source == SnapshotSourcing::WhenBusy && !asks_helpers_first;
         match self.send_own(permit).await {
             // The local snapshot is unreadable, but a helper's may be intact.
-            Err(error @ (TransferError::Store(_) | TransferError::Gone(_)))
-                if source == SnapshotSourcing::WhenBusy && !ask =>
-            {
-                self.ask_others().await.ok_or(error)
+            Err(error @ (TransferError::Store(_) | TransferError::Gone(_))) if may_still_ask => {
+                self.ask_helpers().await.ok_or(error)
             }
             result => result,
         }
     }
 
-    async fn ask_others(&self) -> Option<SnapshotHeader> {
-        for helper in self.helpers.iter().copied().filter(|helper| *helper != self.to).take(HELPERS) {
+    async fn wait_for_permit(&self) -> Result<OwnedSemaphorePermit, TransferError> {
+        let permit = self.scheduler.sending.clone().acquire_owned().await;
+        permit.map_err(|_closed| TransferError::Abandoned("the node is stopping".into()))
+    }
+
+    /// Asks the best helpers in turn, until one has sent its snapshot.
+    async fn ask_helpers(&self) -> Option<SnapshotHeader> {
+        for helper in self.helpers.iter().copied().filter(|helper| *helper != self.to).take(MAX_HELPERS) {
             match self.ask(helper).await {
                 Ok(header) => {
                     add(&self.scheduler.tracker.relayed, 1);
@@ -155,50 +162,72 @@ impl OutgoingSnapshot {
         let stall = self.scheduler.limits.stall_timeout;
         let activity = SnapshotActivity::Relaying { to: self.to, source: helper };
         let last = self.last()?;
-        let listed = self.scheduler.tracker.list(&self.meter, self.group, activity, last, None);
-        let (mut from, mut to) = split(with_stall_timeout(stall, self.open(helper)).await?);
+        let progress = self.scheduler.tracker.list(&self.meter, self.group, activity, last, None);
+
+        let (mut reader, mut writer) = split(self.open(helper).await?);
         let relay = Frame::Relay { target: self.to, least: self.least, term: self.message.term };
-        with_stall_timeout(stall, frame::open(&mut to, &relay)).await?;
-        let header = match answer(&mut from, stall).await? {
+        with_stall_timeout(stall, frame::open(&mut writer, &relay)).await?;
+
+        let header = match answer(&mut reader, stall).await? {
             Frame::Done(header) if header.term == self.message.term => header,
             other => return Err(other.unexpected().into()),
         };
+        // This node's log could not continue from an older snapshot.
         if header.info.snapshot.last.index < self.least {
             return Err(Frame::Done(header).unexpected().into());
         }
-        let _best_effort = to.shutdown().await;
-        let stream = with_stall_timeout(stall, self.open(self.to)).await?;
-        send::send(&self.scheduler, stream, Purpose::Install, &header, None, &listed, &self.is_urgent).await
+        let _best_effort = writer.shutdown().await;
+
+        // The helper has only staged the bytes. The message for the peer's core must come from the leader, because the
+        // transport authenticates only the node that sends it (decision 14).
+        let stream = self.open(self.to).await?;
+        send::send(&self.scheduler, stream, Purpose::Install, &header, None, &progress, &self.is_urgent).await
     }
 
+    /// Sends this node's own snapshot, holding the permit through all attempts.
     async fn send_own(&self, _permit: OwnedSemaphorePermit) -> Result<SnapshotHeader, TransferError> {
         let last = self.last()?;
-        let (store, group) = (self.store.clone(), self.group);
-        let listed = blocking(&self.scheduler.runner, move || store.list(group)).await?;
+        let store = self.store.clone();
+        let group = self.group;
+        let snapshots = blocking(&self.scheduler.runner, move || store.list(group)).await?;
         let info =
-            listed.into_iter().find(|info| info.snapshot.last == last).ok_or(TransferError::Gone(last))?;
-        let bytes = open_snapshot(&self.scheduler, &self.store, group, &info).await?;
+            snapshots.into_iter().find(|info| info.snapshot.last == last).ok_or(TransferError::Gone(last))?;
+        let snapshot = open_snapshot(&self.scheduler, &self.store, group, &info).await?;
+
         let activity = SnapshotActivity::Sending { to: self.to };
-        let listed = self.scheduler.tracker.list(&self.meter, group, activity, last, Some(info.bytes));
+        let progress = self.scheduler.tracker.list(&self.meter, group, activity, last, Some(info.bytes));
         let header = SnapshotHeader { term: self.message.term, info };
-        let (mut failures, mut pause) = (0, PAUSE);
+        self.send_with_retries(&header, &snapshot, &progress).await
+    }
+
+    async fn send_with_retries(
+        &self,
+        header: &SnapshotHeader,
+        snapshot: &SharedReader,
+        progress: &ProgressGuard,
+    ) -> Result<SnapshotHeader, TransferError> {
+        let mut failures = 0;
+        let mut pause = FIRST_PAUSE;
         loop {
-            let before = listed.done();
-            let error = match self.attempt(&header, &bytes, &listed).await {
+            let done_before = progress.done();
+            let error = match self.attempt(header, snapshot, progress).await {
                 Ok(header) => {
-                    listed.finish();
+                    progress.finish();
                     return Ok(header);
                 }
                 Err(error) => error,
             };
+
             // Keep retrying this snapshot while it makes progress, because a newer one would start from zero.
-            if listed.done() > before {
-                (failures, pause) = (0, PAUSE);
+            if progress.done() > done_before {
+                failures = 0;
+                pause = FIRST_PAUSE;
             }
             failures += 1;
-            if !error.is_passing() || failures >= ATTEMPTS {
+            if !error.is_passing() || failures >= MAX_ATTEMPTS {
                 return Err(error);
             }
+
             debug!(
                 node = %self.id, group = %self.group, to = %self.to, %error,
                 "retrying the snapshot transfer in {pause:?}"
@@ -211,16 +240,25 @@ impl OutgoingSnapshot {
     async fn attempt(
         &self,
         header: &SnapshotHeader,
-        bytes: &SharedReader,
-        listed: &ProgressGuard,
+        snapshot: &SharedReader,
+        progress: &ProgressGuard,
     ) -> Result<SnapshotHeader, TransferError> {
-        let stream = with_stall_timeout(self.scheduler.limits.stall_timeout, self.open(self.to)).await?;
-        send::send(&self.scheduler, stream, Purpose::Install, header, Some(bytes), listed, &self.is_urgent)
-            .await
+        let stream = self.open(self.to).await?;
+        send::send(
+            &self.scheduler,
+            stream,
+            Purpose::Install,
+            header,
+            Some(snapshot),
+            progress,
+            &self.is_urgent,
+        )
+        .await
     }
 
     async fn open(&self, to: NodeId) -> Result<BoxStream, TransferError> {
-        Ok(self.connector.open(to).await?)
+        let opening = async { Ok(self.connector.open(to).await?) };
+        with_stall_timeout(self.scheduler.limits.stall_timeout, opening).await
     }
 
     /// Returns the last entry of the snapshot that the core asked for.
@@ -242,11 +280,14 @@ pub(crate) async fn open_snapshot(
     group: GroupId,
     info: &SnapshotInfo,
 ) -> Result<SharedReader, TransferError> {
-    let (store, wanted) = (store.clone(), info.clone());
+    let store = store.clone();
+    let wanted = info.clone();
     let opened = blocking(&scheduler.runner, move || {
+        let reader = store.open(group, wanted.snapshot.last)?;
         // A snapshot with different bytes may have replaced it since it was listed.
-        Ok(store.open(group, wanted.snapshot.last)?.filter(|reader| *reader.info() == wanted))
+        Ok(reader.filter(|reader| *reader.info() == wanted))
     });
+
     let reader = opened.await?.ok_or(TransferError::Gone(info.snapshot.last))?;
     Ok(Arc::new(Mutex::new(reader)))
 }

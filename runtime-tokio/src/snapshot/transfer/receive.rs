@@ -1,7 +1,7 @@
 //! Receives a snapshot from a peer, stages it and publishes it.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -76,39 +76,56 @@ pub(super) struct Offer<'a> {
 
 /// Receives an offered snapshot. On success it is published, the core has been notified if the offer asks for
 /// that, and then the sender has.
-pub(super) async fn receive<R, W>(offered: Offer<'_>, stream: &mut R, to: &mut W) -> Result<(), TransferError>
+pub(super) async fn receive<R, W>(
+    offer: Offer<'_>,
+    reader: &mut R,
+    writer: &mut W,
+) -> Result<(), TransferError>
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let (scheduler, header) = (offered.scheduler, &offered.header);
-    if let Some(held) = offered.alive(to, None, offered.held()).await?? {
-        return offered.hand_over(held, stream, to).await;
+    let scheduler = offer.scheduler;
+    let header = &offer.header;
+
+    let held = offer.keep_alive(writer, None, offer.held()).await??;
+    if let Some(held) = held {
+        return offer.answer_held(held, reader, writer).await;
     }
-    let Some(claim) = scheduler.claim_staging(offered.group, header.term) else {
+
+    let Some(claim) = scheduler.claim_staging(offer.group, header.term) else {
         return Err(refusing(Reason::Stale, "a snapshot from the leader of a later term is being received"));
     };
-    let activity = SnapshotActivity::Receiving { from: offered.from };
-    let (last, bytes) = (header.info.snapshot.last, header.info.bytes);
-    let listed = scheduler.tracker.list(offered.meter, offered.group, activity, last, Some(bytes));
+    let activity = SnapshotActivity::Receiving { from: offer.from };
+    let last = header.info.snapshot.last;
+    let progress = scheduler.tracker.list(offer.meter, offer.group, activity, last, Some(header.info.bytes));
     let staging = tokio::select! {
         biased;
         () = claim.superseded() => return Err(TransferError::Superseded),
-        staging = offered.begin(&claim, to) => staging?,
+        staging = offer.open_staging(&claim, writer) => staging?,
     };
+
     // Another transfer may have delivered it while this one waited.
-    if let Some(held) = offered.alive(to, None, offered.held()).await?? {
+    let held = offer.keep_alive(writer, None, offer.held()).await??;
+    if let Some(held) = held {
         staging.close().await;
-        return offered.hand_over(held, stream, to).await.inspect(|()| listed.finish());
+        offer.answer_held(held, reader, writer).await?;
+        progress.finish();
+        return Ok(());
     }
-    let ended = tokio::select! {
+
+    let result = tokio::select! {
         biased;
         () = claim.superseded() => Err(TransferError::Superseded),
-        ended = offered.stage(&staging, &listed, stream, to) => ended,
+        result = offer.stage(&staging, &progress, reader, writer) => result,
     };
     // If the transfer was interrupted, the next one resumes from here.
     staging.close().await;
-    ended.inspect(|()| listed.finish())
+
+    if result.is_ok() {
+        progress.finish();
+    }
+    result
 }
 
 impl Offer<'_> {
@@ -120,36 +137,25 @@ impl Offer<'_> {
 
     /// Returns what the node already has of this snapshot or a later one.
     async fn held(&self) -> Result<Option<Held>, TransferError> {
-        let (last, group, store) = (self.header.info.snapshot.last, self.group, self.store.clone());
         if self.is_unnecessary() {
             return Ok(Some(Held::Applied));
         }
-        // Treat a damaged snapshot as absent, because this transfer may be its replacement.
+
+        let store = self.store.clone();
+        let group = self.group;
         let offered = self.header.info.clone();
-        let find = move || {
-            for info in store.list(group).unwrap_or_default().into_iter().rev() {
-                let at = info.snapshot.last;
-                // Verified now, because a restore that fails stops the node. Listed again, because only one of
-                // several concurrent checks reports the damage.
-                if (info == offered || at.index > last.index)
-                    && store.quarantine_damaged(group, Some(at))?.iter().all(|(damaged, _)| *damaged != at)
-                    && store.list(group).unwrap_or_default().contains(&info)
-                {
-                    return Ok(Some(info));
-                }
-            }
-            Ok(None)
-        };
-        let held = blocking(&self.scheduler.runner, find).await?;
-        match held {
-            Some(held) if held.snapshot.last.term > self.header.term => {
-                Err(refusing(Reason::Stale, "the node holds a snapshot of a later term"))
-            }
-            held => Ok(held.map(Held::Published)),
+        let found = blocking(&self.scheduler.runner, move || find_intact(&*store, group, &offered)).await?;
+        let Some(info) = found else { return Ok(None) };
+
+        let is_offer_stale = info.snapshot.last.term > self.header.term;
+        if is_offer_stale {
+            return Err(refusing(Reason::Stale, "the node holds a snapshot of a later term"));
         }
+        Ok(Some(Held::Published(info)))
     }
 
-    async fn hand_over<R, W>(&self, held: Held, stream: &mut R, to: &mut W) -> Result<(), TransferError>
+    /// Completes a transfer that needs no bytes, because of what the node already has.
+    async fn answer_held<R, W>(&self, held: Held, reader: &mut R, writer: &mut W) -> Result<(), TransferError>
     where
         R: AsyncRead + Unpin,
         W: AsyncWrite + Unpin,
@@ -157,36 +163,41 @@ impl Offer<'_> {
         let stall = self.scheduler.limits.stall_timeout;
         let info = match held {
             // The core then needs nothing from the store.
-            Held::Applied => return self.conclude(to).await,
+            Held::Applied => return self.conclude(writer).await,
             Held::Published(info) => info,
         };
+
         let held = SnapshotHeader { term: self.header.term, info };
-        with_stall_timeout(stall, frame::write(to, &Frame::Holds(held.clone()))).await?;
+        with_stall_timeout(stall, frame::write(writer, &Frame::Holds(held.clone()))).await?;
         if self.purpose == Purpose::Stage {
             return Ok(());
         }
-        match with_stall_timeout(stall, frame::read(stream)).await? {
+
+        // The core must see only a message that the leader has sent, so wait for the leader to name this snapshot.
+        match with_stall_timeout(stall, frame::read(reader)).await? {
             Frame::Adopt(adopted) if adopted == held => {}
             other => return Err(other.unexpected().into()),
         }
+
         self.recipient.deliver(self.from, held.message());
-        with_stall_timeout(stall, frame::write(to, &Frame::Done(held))).await
+        with_stall_timeout(stall, frame::write(writer, &Frame::Done(held))).await
     }
 
     /// Completes the transfer: notifies the core, then the sender.
-    async fn conclude<W: AsyncWrite + Unpin>(&self, to: &mut W) -> Result<(), TransferError> {
+    async fn conclude<W: AsyncWrite + Unpin>(&self, writer: &mut W) -> Result<(), TransferError> {
         if self.purpose == Purpose::Install {
             self.recipient.deliver(self.from, self.header.message());
         }
+
         let done = Frame::Done(self.header.clone());
-        with_stall_timeout(self.scheduler.limits.stall_timeout, frame::write(to, &done)).await
+        with_stall_timeout(self.scheduler.limits.stall_timeout, frame::write(writer, &done)).await
     }
 
     /// Waits for a free slot, and opens the store's writer.
-    async fn begin<W: AsyncWrite + Unpin>(
+    async fn open_staging<W: AsyncWrite + Unpin>(
         &self,
         claim: &StagingClaim,
-        to: &mut W,
+        writer: &mut W,
     ) -> Result<Arc<Staging>, TransferError> {
         let scheduler = self.scheduler;
         let waiting = async {
@@ -194,122 +205,160 @@ impl Offer<'_> {
             let slot = claim.staging.clone().lock_owned().await;
             permit.map(|permit| (permit, slot))
         };
-        let waiting = timeout(scheduler.limits.queue_timeout, waiting);
-        let (permit, slot) = match self.alive(to, None, waiting).await? {
+        let queue_timeout = scheduler.limits.queue_timeout;
+        let waiting = timeout(queue_timeout, waiting);
+        let (permit, slot) = match self.keep_alive(writer, None, waiting).await? {
             Ok(Ok(both)) => both,
             Ok(Err(_closed)) => return Err(refusing(Reason::Stopping, "the node is stopping")),
             Err(_elapsed) => {
-                let waited = scheduler.limits.queue_timeout;
-                return Err(refusing(
-                    Reason::Busy,
-                    &format!("no slot to receive a snapshot became free within {waited:?}"),
-                ));
+                let why = format!("no slot to receive a snapshot became free within {queue_timeout:?}");
+                return Err(refusing(Reason::Busy, &why));
             }
         };
-        let (store, group, info) = (self.store.clone(), self.group, self.header.info.clone());
+
+        let store = self.store.clone();
+        let group = self.group;
+        let info = self.header.info.clone();
         let runner = scheduler.runner.clone();
-        // Moved into the closure, so that they are not released before the writer is.
+        // The slot and the permit move into the closure, so that they are not released before the store's writer is.
         let open = move || {
             let writer = store.receive(group, &info)?;
             Ok(Staging { runner, writer: Mutex::new(Some(writer)), _slot: slot, _permit: permit })
         };
-        self.alive(to, None, blocking(&scheduler.runner, open)).await?.map(Arc::new)
+        self.keep_alive(writer, None, blocking(&scheduler.runner, open)).await?.map(Arc::new)
     }
 
     /// Stages the missing bytes and publishes the snapshot.
     async fn stage<R, W>(
         &self,
         staging: &Arc<Staging>,
-        listed: &ProgressGuard,
-        stream: &mut R,
-        to: &mut W,
+        progress: &ProgressGuard,
+        reader: &mut R,
+        writer: &mut W,
     ) -> Result<(), TransferError>
     where
         R: AsyncRead + Unpin,
         W: AsyncWrite + Unpin,
     {
-        let (scheduler, total) = (self.scheduler, self.header.info.bytes);
+        let scheduler = self.scheduler;
+        let total = self.header.info.bytes;
         let stall = scheduler.limits.stall_timeout;
 
         // A node that is behind the log cannot know which voters are missing, so it leaves the pace to the sender.
         let is_urgent = self.recipient.prioritizes_recovery();
 
-        let mut expected = staging.staged();
+        let mut staged = staging.staged();
         let mut unsynced = 0;
-        let mut signed = Instant::now();
-        listed.resume(expected);
-        with_stall_timeout(stall, frame::write(to, &Frame::Accept { offset: expected })).await?;
+        let mut last_keepalive = Instant::now();
+        progress.resume(staged);
+        with_stall_timeout(stall, frame::write(writer, &Frame::Accept { offset: staged })).await?;
+
         loop {
-            match with_stall_timeout(stall, frame::read(stream)).await? {
-                Frame::Chunk { offset, bytes } => {
-                    let len = bytes.len() as u64;
-                    if offset != expected || len > total - expected {
-                        return Err(FrameError::Offset { expected, found: offset, total }.into());
-                    }
-                    scheduler.pacer.pass(&scheduler.receive_throttle, bytes.len(), is_urgent).await;
-                    unsynced += len;
-                    let sync = unsynced >= scheduler.limits.sync_bytes;
-                    staging.write(bytes, sync).await?;
-                    if sync {
-                        unsynced = 0;
-                    }
-                    expected += len;
-                    listed.set(expected);
-                    add(&scheduler.tracker.received_bytes, len);
-                }
-                Frame::End if expected == total => break,
+            let (offset, bytes) = match with_stall_timeout(stall, frame::read(reader)).await? {
+                Frame::Chunk { offset, bytes } => (offset, bytes),
+                Frame::End if staged == total => break,
                 other => return Err(other.unexpected().into()),
+            };
+            let len = bytes.len() as u64;
+            let is_next_chunk = offset == staged && len <= total - staged;
+            if !is_next_chunk {
+                return Err(FrameError::Offset { expected: staged, found: offset, total }.into());
             }
+
+            scheduler.pacer.pass(&scheduler.receive_throttle, bytes.len(), is_urgent).await;
+            unsynced += len;
+            let is_sync_due = unsynced >= scheduler.limits.sync_bytes;
+            staging.write(bytes, is_sync_due).await?;
+            if is_sync_due {
+                unsynced = 0;
+            }
+
+            staged += len;
+            progress.set(staged);
+            add(&scheduler.tracker.received_bytes, len);
+
             // Send keepalives: the sender may have finished, and be waiting while its data is buffered.
-            if signed.elapsed() >= stall / 4 {
-                signed = Instant::now();
-                with_stall_timeout(stall, frame::write(to, &Frame::Alive { bytes: expected })).await?;
+            if last_keepalive.elapsed() >= stall / 4 {
+                last_keepalive = Instant::now();
+                with_stall_timeout(stall, frame::write(writer, &Frame::Alive { bytes: staged })).await?;
             }
+
             // Log replication has made the snapshot unnecessary.
             if self.is_unnecessary() {
-                return self.conclude(to).await;
+                return self.conclude(writer).await;
             }
         }
+
         // Verifying and syncing the whole snapshot may take a while.
-        let info = self.alive(to, Some(listed), staging.publish()).await??;
+        let info = self.keep_alive(writer, Some(progress), staging.publish()).await??;
         debug_assert_eq!(info, self.header.info, "the store has verified length and checksum");
         add(&scheduler.tracker.received, 1);
-        self.conclude(to).await
+
+        // The core may hear of the snapshot only now that it is durable.
+        self.conclude(writer).await
     }
 
     /// Sends keepalives for this offer during a slow operation.
-    async fn alive<W: AsyncWrite + Unpin, T>(
+    async fn keep_alive<W: AsyncWrite + Unpin, T>(
         &self,
-        to: &mut W,
-        listed: Option<&ProgressGuard>,
+        writer: &mut W,
+        progress: Option<&ProgressGuard>,
         work: impl Future<Output = T>,
     ) -> Result<T, TransferError> {
-        with_keepalive(
-            to,
-            self.scheduler.limits.stall_timeout,
-            || listed.map_or(0, ProgressGuard::done),
-            work,
-        )
-        .await
+        let bytes_done = || progress.map_or(0, ProgressGuard::done);
+        with_keepalive(writer, self.scheduler.limits.stall_timeout, bytes_done, work).await
     }
+}
+
+/// Returns the newest intact snapshot in the store that is `offered` or a later one. Blocks on the disk.
+fn find_intact(
+    store: &dyn AnySnapshots,
+    group: GroupId,
+    offered: &SnapshotInfo,
+) -> Result<Option<SnapshotInfo>, StoreError> {
+    for info in store.list(group).unwrap_or_default().into_iter().rev() {
+        let last = info.snapshot.last;
+        let covers_offer = info == *offered || last.index > offered.snapshot.last.index;
+        if !covers_offer {
+            continue;
+        }
+
+        // Verify it now, because a restore that fails stops the node. Treat a damaged snapshot as absent, because this
+        // transfer may be its replacement.
+        let damaged = store.quarantine_damaged(group, Some(last))?;
+        if damaged.iter().any(|(at, _)| *at == last) {
+            continue;
+        }
+
+        // List it again, because only one of several concurrent checks reports the damage.
+        let is_still_stored = store.list(group).unwrap_or_default().contains(&info);
+        if is_still_stored {
+            return Ok(Some(info));
+        }
+    }
+    Ok(None)
 }
 
 /// Sends periodic keepalives during a slow operation.
 pub(super) async fn with_keepalive<W: AsyncWrite + Unpin, T>(
-    to: &mut W,
+    writer: &mut W,
     stall: Duration,
-    done: impl Fn() -> u64,
+    bytes_done: impl Fn() -> u64,
     work: impl Future<Output = T>,
 ) -> Result<T, TransferError> {
     let mut work = std::pin::pin!(work);
     let period = stall / 4;
     let mut ticks = interval_at(Instant::now() + period, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         tokio::select! {
             biased;
             result = &mut work => return Ok(result),
-            _ = ticks.tick() => with_stall_timeout(stall, frame::write(to, &Frame::Alive { bytes: done() })).await?,
+            _ = ticks.tick() => {
+                let keepalive = Frame::Alive { bytes: bytes_done() };
+                with_stall_timeout(stall, frame::write(writer, &keepalive)).await?;
+            }
         }
     }
 }
@@ -326,53 +375,55 @@ enum Held {
 /// freed only when that thread drops it.
 pub(super) struct Staging {
     runner: Runner,
+    /// `None` once the snapshot is published or staging is closed.
     writer: Mutex<Option<Box<dyn AnyWriter>>>,
     _slot: OwnedMutexGuard<()>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Staging {
-    fn with<T>(
-        &self,
-        act: impl FnOnce(&mut Option<Box<dyn AnyWriter>>) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
-        act(&mut self.writer.lock().unwrap_or_else(PoisonError::into_inner))
+    fn lock(&self) -> MutexGuard<'_, Option<Box<dyn AnyWriter>>> {
+        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn staged(&self) -> u64 {
-        self.writer
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .as_ref()
-            .map_or(0, |writer| writer.staged())
+        self.lock().as_ref().map_or(0, |writer| writer.staged())
     }
 
     async fn write(self: &Arc<Self>, bytes: Bytes, sync: bool) -> Result<(), TransferError> {
         let this = self.clone();
-        blocking(&self.runner, move || {
-            this.with(|writer| {
-                let writer = writer.as_mut().ok_or("snapshot staging has ended")?;
-                writer.write(&bytes)?;
-                if sync { writer.sync() } else { Ok(()) }
-            })
-        })
-        .await
+        let write = move || {
+            let mut locked = this.lock();
+            let writer = locked.as_mut().ok_or("snapshot staging has ended")?;
+            writer.write(&bytes)?;
+            if sync {
+                writer.sync()?;
+            }
+            Ok(())
+        };
+        blocking(&self.runner, write).await
     }
 
     async fn publish(self: &Arc<Self>) -> Result<SnapshotInfo, TransferError> {
         let this = self.clone();
-        blocking(&self.runner, move || {
-            this.with(|writer| writer.take().ok_or("snapshot staging has ended")?.publish())
-        })
-        .await
+        let publish = move || {
+            let mut locked = this.lock();
+            let writer = locked.take().ok_or("snapshot staging has ended")?;
+            writer.publish()
+        };
+        blocking(&self.runner, publish).await
     }
 
     /// Keeps the staged bytes, so that a later transfer can resume.
     async fn close(self: Arc<Self>) {
         let runner = self.runner.clone();
         let close = move || {
-            // If this fails, the next transfer resumes earlier or starts over.
-            let _kept = self.with(|writer| writer.take().map_or(Ok(()), |mut writer| writer.sync()));
+            let mut locked = self.lock();
+            if let Some(mut writer) = locked.take() {
+                // If this fails, the next transfer resumes earlier or starts over.
+                let _kept = writer.sync();
+            }
+            drop(locked);
             drop(self);
             Ok(())
         };

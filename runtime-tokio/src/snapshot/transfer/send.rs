@@ -49,58 +49,68 @@ pub(crate) async fn send(
     stream: BoxStream,
     purpose: Purpose,
     header: &SnapshotHeader,
-    bytes: Option<&SharedReader>,
-    listed: &ProgressGuard,
+    snapshot: Option<&SharedReader>,
+    progress: &ProgressGuard,
     is_urgent: &AtomicBool,
 ) -> Result<SnapshotHeader, TransferError> {
     let stall = scheduler.limits.stall_timeout;
-    let (mut from, mut to) = split(stream);
+    let (mut reader, mut writer) = split(stream);
+
     let first = match purpose {
         Purpose::Install => Frame::Install(header.clone()),
         Purpose::Stage => Frame::Stage(header.clone()),
     };
-    with_stall_timeout(stall, frame::open(&mut to, &first)).await?;
-    let offset = match answer(&mut from, stall).await? {
+    with_stall_timeout(stall, frame::open(&mut writer, &first)).await?;
+
+    let offset = match answer(&mut reader, stall).await? {
         Frame::Accept { offset } if offset <= header.info.bytes => offset,
-        Frame::Holds(held) => return adopt(&mut from, &mut to, stall, purpose, header, held).await,
-        Frame::Done(done) => return checked(header, done),
+        Frame::Holds(held) => return adopt(&mut reader, &mut writer, stall, purpose, header, held).await,
+        Frame::Done(done) => return check_covers(header, done),
         other => return Err(other.unexpected().into()),
     };
-    let bytes = bytes.ok_or(TransferError::Lost)?;
+    // The leader has no bytes for a snapshot that another node has sent.
+    let snapshot = snapshot.ok_or(TransferError::Lost)?;
+
     // Except for keepalives, the receiver's next frame is final. It may arrive before everything is sent.
-    let signs = AtomicU64::new(0);
-    let mut guard = pin!(guard(&mut from, &signs));
+    let keepalives = AtomicU64::new(0);
+    let mut final_frame = pin!(read_final_frame(&mut reader, &keepalives));
     let sent = tokio::select! {
         biased;
-        early = &mut guard => return done(header, early?),
-        sent = chunks(scheduler, &mut to, header, bytes, offset, listed, is_urgent) => sent,
+        early = &mut final_frame => return expect_done(header, early?),
+        sent = send_chunks(scheduler, &mut writer, header, snapshot, offset, progress, is_urgent) => sent,
     };
+
     match sent {
         Ok(()) => {}
         // The peer may have sent a reason before it closed the stream.
         Err(error @ (TransferError::Broken(_) | TransferError::Stalled(_))) => {
-            return match timeout(Duration::from_secs(1), guard).await {
-                Ok(Ok(frame)) => done(header, frame),
+            return match timeout(Duration::from_secs(1), final_frame).await {
+                Ok(Ok(frame)) => expect_done(header, frame),
                 Ok(Err(refused @ TransferError::Refused { .. })) => Err(refused),
                 Ok(Err(_)) | Err(_) => Err(error),
             };
         }
         Err(error) => return Err(error),
     }
+
+    // The receiver may still be staging buffered chunks, or publishing. Wait for as long as it sends keepalives.
     loop {
-        let before = signs.load(Relaxed);
-        match timeout(stall, &mut guard).await {
-            Ok(last) => return done(header, last?),
-            Err(_) if signs.load(Relaxed) > before => {}
-            Err(_) => return Err(TransferError::Stalled(stall)),
+        let keepalives_before = keepalives.load(Relaxed);
+        if let Ok(frame) = timeout(stall, &mut final_frame).await {
+            return expect_done(header, frame?);
+        }
+
+        let is_alive = keepalives.load(Relaxed) > keepalives_before;
+        if !is_alive {
+            return Err(TransferError::Stalled(stall));
         }
     }
 }
 
 /// Handles a receiver that already has the offered snapshot or a later one.
 async fn adopt<R, W>(
-    from: &mut R,
-    to: &mut W,
+    reader: &mut R,
+    writer: &mut W,
     stall: Duration,
     purpose: Purpose,
     header: &SnapshotHeader,
@@ -110,102 +120,120 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let held = checked(header, held)?;
+    let held = check_covers(header, held)?;
     if purpose == Purpose::Stage {
         return Ok(held);
     }
-    with_stall_timeout(stall, frame::write(to, &Frame::Adopt(held.clone()))).await?;
-    let last = answer(from, stall).await?;
-    done(&held, last)
+
+    with_stall_timeout(stall, frame::write(writer, &Frame::Adopt(held.clone()))).await?;
+    let final_frame = answer(reader, stall).await?;
+    expect_done(&held, final_frame)
 }
 
-fn done(header: &SnapshotHeader, frame: Frame) -> Result<SnapshotHeader, TransferError> {
+/// Checks that the receiver's final frame confirms `header` or a later snapshot.
+fn expect_done(header: &SnapshotHeader, frame: Frame) -> Result<SnapshotHeader, TransferError> {
     match frame {
-        Frame::Done(done) => checked(header, done),
+        Frame::Done(done) => check_covers(header, done),
         other => Err(other.unexpected().into()),
     }
 }
 
 /// Checks that the receiver's snapshot is for the same term, and no older than the one offered.
-fn checked(header: &SnapshotHeader, found: SnapshotHeader) -> Result<SnapshotHeader, TransferError> {
-    let (offered, last) = (header.info.snapshot.last, found.info.snapshot.last);
-    if found.term == header.term && (last == offered || last.index > offered.index) {
+fn check_covers(header: &SnapshotHeader, found: SnapshotHeader) -> Result<SnapshotHeader, TransferError> {
+    let offered = header.info.snapshot.last;
+    let last = found.info.snapshot.last;
+    let covers_offer = last == offered || last.index > offered.index;
+
+    if found.term == header.term && covers_offer {
         Ok(found)
     } else {
         Err(Frame::Done(found).unexpected().into())
     }
 }
 
-async fn chunks<W: AsyncWrite + Unpin>(
+/// Sends the snapshot from `offset` on, and then the end frame.
+async fn send_chunks<W: AsyncWrite + Unpin>(
     scheduler: &SnapshotScheduler,
-    to: &mut W,
+    writer: &mut W,
     header: &SnapshotHeader,
-    bytes: &SharedReader,
+    snapshot: &SharedReader,
     mut offset: u64,
-    listed: &ProgressGuard,
+    progress: &ProgressGuard,
     is_urgent: &AtomicBool,
 ) -> Result<(), TransferError> {
-    let (total, stall) = (header.info.bytes, scheduler.limits.stall_timeout);
-    listed.resume(offset);
+    let total = header.info.bytes;
+    let stall = scheduler.limits.stall_timeout;
+    progress.resume(offset);
+
     while offset < total {
         let left = usize::try_from(total - offset).unwrap_or(usize::MAX);
         let len = left.min(scheduler.limits.chunk_bytes);
-        let chunk = read(scheduler, bytes, offset, len).await?;
+        let chunk = read_chunk(scheduler, snapshot, offset, len).await?;
+
         scheduler.pacer.pass(&scheduler.send_throttle, len, is_urgent.load(Relaxed)).await;
         let frame = Frame::Chunk { offset, bytes: chunk };
-        with_stall_timeout(stall, frame::write(to, &frame)).await?;
+        with_stall_timeout(stall, frame::write(writer, &frame)).await?;
+
         offset += len as u64;
-        listed.set(offset);
+        progress.set(offset);
         add(&scheduler.tracker.sent_bytes, len as u64);
     }
-    with_stall_timeout(stall, frame::write(to, &Frame::End)).await
+
+    with_stall_timeout(stall, frame::write(writer, &Frame::End)).await
 }
 
 /// Reads from the store on a blocking thread.
-async fn read(
+async fn read_chunk(
     scheduler: &SnapshotScheduler,
-    bytes: &SharedReader,
+    snapshot: &SharedReader,
     offset: u64,
     len: usize,
 ) -> Result<Bytes, TransferError> {
-    let bytes = bytes.clone();
+    let snapshot = snapshot.clone();
     let read = move || -> Result<Bytes, StoreError> {
-        let mut reader = bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reader = snapshot.lock().unwrap_or_else(PoisonError::into_inner);
         let mut out = vec![0; len];
         let found = reader.read_at(offset, &mut out)?;
         if found < len {
-            let (last, total) = (reader.info().snapshot.last, reader.info().bytes);
+            let last = reader.info().snapshot.last;
+            let total = reader.info().bytes;
             return Err(format!("the snapshot at {last} ends before its {total} bytes").into());
         }
         Ok(out.into())
     };
+
     scheduler.runner.blocking(read).await.map_err(TransferError::Abandoned)?.map_err(TransferError::Store)
 }
 
 /// Returns the next frame that is not a keepalive.
 pub(crate) async fn answer<R: AsyncRead + Unpin>(
-    from: &mut R,
+    reader: &mut R,
     stall: Duration,
 ) -> Result<Frame, TransferError> {
     loop {
-        if let Some(frame) = more(with_stall_timeout(stall, frame::read(from)).await?)? {
+        let frame = with_stall_timeout(stall, frame::read(reader)).await?;
+        if let Some(frame) = skip_keepalive(frame)? {
             return Ok(frame);
         }
     }
 }
 
 /// Returns the next frame that is not a keepalive, without a timeout. Counts the keepalives.
-async fn guard<R: AsyncRead + Unpin>(from: &mut R, signs: &AtomicU64) -> Result<Frame, TransferError> {
+async fn read_final_frame<R: AsyncRead + Unpin>(
+    reader: &mut R,
+    keepalives: &AtomicU64,
+) -> Result<Frame, TransferError> {
     loop {
-        match more(frame::read(from).await?)? {
+        let frame = frame::read(reader).await?;
+        match skip_keepalive(frame)? {
             Some(frame) => return Ok(frame),
-            None => add(signs, 1),
+            None => add(keepalives, 1),
         }
     }
 }
 
-/// Filters out keepalives.
-fn more(frame: Frame) -> Result<Option<Frame>, TransferError> {
+/// Returns `None` for a keepalive, and an error for a refusal.
+fn skip_keepalive(frame: Frame) -> Result<Option<Frame>, TransferError> {
     match frame {
         Frame::Alive { .. } => Ok(None),
         Frame::Refused { reason, text } => Err(TransferError::Refused { reason, text }),
@@ -222,6 +250,6 @@ pub(crate) async fn with_stall_timeout<T>(
 }
 
 /// Closes a stream gracefully, so that its last frame is not lost.
-pub(crate) async fn close<W: AsyncWrite + Unpin>(to: &mut W) {
-    let _best_effort = timeout(Duration::from_secs(1), to.shutdown()).await;
+pub(crate) async fn close<W: AsyncWrite + Unpin>(writer: &mut W) {
+    let _best_effort = timeout(Duration::from_secs(1), writer.shutdown()).await;
 }
