@@ -27,12 +27,18 @@ impl Monitored {
     /// Checks the snapshot that caused `error`, and returns the error to report.
     fn check(&self, group: GroupId, last: LogId, error: StoreError) -> StoreError {
         let damaged = self.quarantine_damaged(group, Some(last)).unwrap_or_default();
-        damaged.into_iter().find(|(at, _)| *at == last).map_or(error, |(_, reason)| reason.into())
+        match damaged.into_iter().find(|(at, _)| *at == last) {
+            Some((_, reason)) => reason.into(),
+            None => error,
+        }
     }
 
     fn wrap(&self, group: GroupId, last: LogId, opened: Opened) -> Opened {
-        let reader = opened.map_err(|error| self.check(group, last, error))?;
-        Ok(reader.map(|reader| Box::new(Reader { reader, group, store: self.clone() }) as _))
+        match opened {
+            Ok(Some(reader)) => Ok(Some(Box::new(Reader { reader, group, store: self.clone() }))),
+            Ok(None) => Ok(None),
+            Err(error) => Err(self.check(group, last, error)),
+        }
     }
 }
 
@@ -82,7 +88,9 @@ impl AnyReader for Reader {
     }
 
     fn read_at(&mut self, offset: u64, out: &mut [u8]) -> Result<usize, StoreError> {
-        let read = self.reader.read_at(offset, out);
-        read.map_err(|error| self.store.check(self.group, self.info().snapshot.last, error))
+        match self.reader.read_at(offset, out) {
+            Ok(read) => Ok(read),
+            Err(error) => Err(self.store.check(self.group, self.info().snapshot.last, error)),
+        }
     }
 }

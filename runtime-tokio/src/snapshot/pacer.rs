@@ -93,11 +93,14 @@ impl Pacer {
 
             // The controller keeps its own speed, because the host's other transfers may not be urgent.
             let speed = if is_urgent { transfer.speed.max(self.max_speed / 2) } else { transfer.speed };
+
+            // The throttle's rate is fixed, so a higher speed is charged fewer bytes.
             let charged = (bytes as u64).saturating_mul(BASE_SPEED).div_ceil(speed);
             let wait = throttle.delay(usize::try_from(charged).unwrap_or(bytes));
             transfer.throttled |= !wait.is_zero();
             wait
         };
+
         if !wait.is_zero() {
             sleep(wait).await;
         }
@@ -112,23 +115,27 @@ impl State {
     fn observe(&mut self, latency: Duration, now: Instant) {
         self.last_proposal = Some(now);
         self.expire(now);
-        match &mut self.transfer {
-            Some(Transfer { threshold: Some(threshold), balance, slowed, .. }) => {
-                let slow = latency > *threshold;
-                *slowed |= slow;
-                *balance = (*balance + 1 - if slow { SLOW_COST } else { 0 }).clamp(-MAX_BALANCE, MAX_BALANCE);
+
+        if let Some(transfer) = &mut self.transfer {
+            if let Some(threshold) = transfer.threshold {
+                transfer.count_proposal(latency > threshold);
+                return;
             }
+
             // Slow down first, so that the baseline is measured at the configured rates.
-            Some(transfer) if transfer.speed > BASE_SPEED => transfer.speed = BASE_SPEED,
-            Some(_) | None => {
-                if self.baseline.len() == MAX_SAMPLES {
-                    self.baseline.pop_front();
-                }
-                self.baseline.push_back(latency);
+            if transfer.speed > BASE_SPEED {
+                transfer.speed = BASE_SPEED;
+                return;
             }
         }
+
+        if self.baseline.len() == MAX_SAMPLES {
+            self.baseline.pop_front();
+        }
+        self.baseline.push_back(latency);
     }
 
+    /// Forgets the transfers once they count as finished.
     fn expire(&mut self, now: Instant) {
         self.transfer.take_if(|transfer| now.duration_since(transfer.last_chunk) > IDLE);
     }
@@ -146,19 +153,40 @@ impl State {
             throttled: false,
         });
         transfer.last_chunk = now;
+
         if now.duration_since(transfer.window_start) < WINDOW {
             return transfer;
         }
-        transfer.threshold = transfer.threshold.or_else(|| threshold(&self.baseline));
-        let quiet = self.last_proposal.is_none_or(|last| now.duration_since(last) > QUIET);
-        let healthy = quiet || (transfer.threshold.is_some() && transfer.balance >= 0);
-        if healthy && transfer.throttled {
+
+        if transfer.threshold.is_none() {
+            transfer.threshold = threshold(&self.baseline);
+        }
+        let is_quiet = self.last_proposal.is_none_or(|last| now.duration_since(last) > QUIET);
+        let meets_goal = transfer.threshold.is_some() && transfer.balance >= 0;
+        let is_healthy = is_quiet || meets_goal;
+
+        if is_healthy && transfer.throttled {
             transfer.speed = (transfer.speed + transfer.speed / 4).min(max_speed);
-        } else if !healthy && transfer.slowed {
+        } else if !is_healthy && transfer.slowed {
             transfer.speed = (transfer.speed / 2).max(BASE_SPEED);
         }
-        (transfer.window_start, transfer.slowed, transfer.throttled) = (now, false, false);
+
+        transfer.start_window(now);
         transfer
+    }
+}
+
+impl Transfer {
+    fn count_proposal(&mut self, is_slow: bool) {
+        let cost = if is_slow { SLOW_COST } else { 0 };
+        self.balance = (self.balance + 1 - cost).clamp(-MAX_BALANCE, MAX_BALANCE);
+        self.slowed |= is_slow;
+    }
+
+    fn start_window(&mut self, now: Instant) {
+        self.window_start = now;
+        self.slowed = false;
+        self.throttled = false;
     }
 }
 
@@ -167,9 +195,11 @@ fn threshold(baseline: &VecDeque<Duration>) -> Option<Duration> {
     if baseline.len() < MIN_SAMPLES {
         return None;
     }
+
     let mut latencies: Vec<Duration> = baseline.iter().copied().collect();
     let rank = (latencies.len() * 99).div_ceil(100) - 1;
-    Some(latencies.select_nth_unstable(rank).1.saturating_mul(2))
+    let (_, percentile, _) = latencies.select_nth_unstable(rank);
+    Some(percentile.saturating_mul(2))
 }
 
 #[cfg(test)]

@@ -99,7 +99,8 @@ pub(crate) struct ProgressTracker {
 
 #[derive(Debug, Default)]
 struct Active {
-    next: u64,
+    next_number: u64,
+    /// Keyed by number, and so oldest first.
     entries: BTreeMap<u64, Arc<Meter>>,
 }
 
@@ -137,10 +138,12 @@ impl ProgressTracker {
     ) -> ProgressGuard {
         let started = Instant::now();
         let meter = Arc::new(Meter { group, activity, last, done: AtomicU64::new(0), total, started });
+
         let mut active = self.active.lock().unwrap_or_else(PoisonError::into_inner);
-        let number = active.next;
-        active.next += 1;
+        let number = active.next_number;
+        active.next_number += 1;
         active.entries.insert(number, meter.clone());
+
         let kind = match activity {
             SnapshotActivity::Taking => Some(SnapshotKind::Taken),
             SnapshotActivity::Sending { .. } => Some(SnapshotKind::Sent),

@@ -37,7 +37,7 @@ pub(crate) struct SnapshotScheduler {
 }
 
 /// The maximum number of streams awaiting their first frame.
-const OPENING: usize = 64;
+const MAX_OPENING: usize = 64;
 
 /// A group receives one snapshot at a time.
 #[derive(Debug, Default)]
@@ -87,7 +87,7 @@ impl SnapshotScheduler {
             taking: Arc::new(Semaphore::new(1)),
             sending: Arc::new(Semaphore::new(limits.sends)),
             receiving: Arc::new(Semaphore::new(limits.receives)),
-            opening: Arc::new(Semaphore::new(OPENING)),
+            opening: Arc::new(Semaphore::new(MAX_OPENING)),
             take_throttle: Throttle::new(limits.take_rate),
             send_throttle: Throttle::new(limits.send_rate),
             receive_throttle: Throttle::new(limits.receive_rate),
@@ -104,19 +104,25 @@ impl SnapshotScheduler {
     /// transfer belongs to a later term.
     pub(crate) fn claim_staging(self: &Arc<Self>, group: GroupId, term: Term) -> Option<StagingClaim> {
         let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+
         // Remove idle slots, so that removed groups leak nothing. Doing so only when a claim ends is not
         // enough, because a thread may keep staging for a while.
         slots.retain(|other, slot| *other == group || !slot.is_idle());
         let slot = slots.entry(group).or_default();
-        match &slot.current {
-            Some(current) if current.term > term => return None,
-            Some(current) => drop(current.superseded.send_replace(true)),
-            None => {}
+
+        if let Some(current) = &slot.current {
+            let is_stale = term < current.term;
+            if is_stale {
+                return None;
+            }
+            current.superseded.send_replace(true);
         }
+
         let number = slot.claims;
         slot.claims += 1;
         let (superseded, receiver) = watch::channel(false);
         slot.current = Some(Current { term, number, superseded });
+
         let staging = slot.staging.clone();
         Some(StagingClaim { scheduler: self.clone(), group, number, staging, superseded: receiver })
     }
@@ -134,13 +140,18 @@ impl StagingClaim {
 impl Drop for StagingClaim {
     fn drop(&mut self) {
         let mut slots = self.scheduler.slots.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(slot) = slots.get_mut(&self.group) {
-            slot.current.take_if(|current| current.number == self.number);
-            // Release under the lock, so that the second of two concurrent drops sees that it is the last.
-            self.staging = Arc::default();
-            if slot.is_idle() {
-                slots.remove(&self.group);
-            }
+        let Some(slot) = slots.get_mut(&self.group) else { return };
+
+        // A superseded claim must leave its successor in place.
+        let is_current = slot.current.as_ref().is_some_and(|current| current.number == self.number);
+        if is_current {
+            slot.current = None;
+        }
+
+        // Release under the lock, so that the second of two concurrent drops sees that it is the last.
+        self.staging = Arc::default();
+        if slot.is_idle() {
+            slots.remove(&self.group);
         }
     }
 }

@@ -34,14 +34,19 @@ pub(crate) async fn scrub(
 ) -> Result<(), TransferError> {
     let throttle = scheduler.scrubber.0.lock().await;
     let listing = store.clone();
+    let snapshots = blocking(&scheduler.runner, move || listing.list(group)).await?;
+
     let mut result = Ok(());
-    for info in blocking(&scheduler.runner, move || listing.list(group)).await?.iter().rev() {
-        result = result.and(read(scheduler, &throttle, store, group, info.snapshot.last).await);
+    for info in snapshots.iter().rev() {
+        let read = read_to_end(scheduler, &throttle, store, group, info.snapshot.last).await;
+        if result.is_ok() {
+            result = read;
+        }
     }
     result
 }
 
-async fn read(
+async fn read_to_end(
     scheduler: &SnapshotScheduler,
     throttle: &Throttle,
     store: &Arc<dyn AnySnapshots>,
@@ -50,16 +55,23 @@ async fn read(
 ) -> Result<(), TransferError> {
     let opening = store.clone();
     let mut next = blocking(&scheduler.runner, move || opening.open_uncached(group, last)).await?;
+
     let mut offset = 0;
     while let Some(mut reader) = next {
         throttle.pass(CHUNK).await;
+
         let store = store.clone();
-        let step = move || {
-            let more = reader.read_at(offset, &mut vec![0; CHUNK])? == CHUNK;
+        let read_chunk = move || {
+            let read = reader.read_at(offset, &mut vec![0; CHUNK])?;
+            if read != CHUNK {
+                return Ok(None);
+            }
+
             // Holding a deleted snapshot open would keep its disk space in use.
-            Ok((more && store.list(group)?.contains(reader.info())).then_some(reader))
+            let is_still_stored = store.list(group)?.contains(reader.info());
+            Ok(is_still_stored.then_some(reader))
         };
-        next = blocking(&scheduler.runner, step).await?;
+        next = blocking(&scheduler.runner, read_chunk).await?;
         offset += CHUNK as u64;
     }
     Ok(())

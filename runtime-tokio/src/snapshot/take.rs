@@ -34,7 +34,7 @@ impl Cancel {
 }
 
 /// The longest single sleep while throttled, so that cancellation is noticed soon.
-const SLICE: Duration = Duration::from_millis(20);
+const MAX_SLEEP: Duration = Duration::from_millis(20);
 
 /// Writes and publishes the snapshot. The caller holds [`SnapshotScheduler::taking`].
 ///
@@ -49,11 +49,12 @@ pub(crate) fn take(
     frozen: &dyn Frozen,
     cancel: &Cancel,
 ) -> Result<SnapshotInfo, TakeError> {
-    let listed = scheduler.tracker.list(metrics, group, SnapshotActivity::Taking, snapshot.last, None);
-    let taken = write(scheduler, store, group, snapshot, frozen, cancel, &listed);
+    let progress = scheduler.tracker.list(metrics, group, SnapshotActivity::Taking, snapshot.last, None);
+    let taken = write(scheduler, store, group, snapshot, frozen, cancel, &progress);
+
     match &taken {
         Ok(info) => {
-            listed.finish();
+            progress.finish();
             add(&scheduler.tracker.taken, 1);
             add(&scheduler.tracker.taken_bytes, info.bytes);
         }
@@ -69,14 +70,16 @@ fn write(
     snapshot: &Snapshot,
     frozen: &dyn Frozen,
     cancel: &Cancel,
-    listed: &ProgressGuard,
+    progress: &ProgressGuard,
 ) -> Result<SnapshotInfo, TakeError> {
     cancel.check()?;
     let writer = store.take(group, snapshot).map_err(TakeError::Store)?;
-    let mut out = Out { scheduler, cancel, writer, listed, unsynced: 0, failed: None };
-    let written = catch_unwind(AssertUnwindSafe(|| frozen.write(&mut out)));
+
+    let mut sink = StoreSink { scheduler, cancel, writer, progress, unsynced: 0, failed: None };
+    let written = catch_unwind(AssertUnwindSafe(|| frozen.write(&mut sink)));
+
     // Prefer the sink's own error, which the state machine may have wrapped or ignored.
-    if let Some(failed) = out.failed {
+    if let Some(failed) = sink.failed {
         return Err(failed);
     }
     match written {
@@ -84,21 +87,23 @@ fn write(
         Ok(Err(error)) => return Err(TakeError::State(error)),
         Err(panic) => return Err(TakeError::Panicked(panic_message(&*panic))),
     }
+
     cancel.check()?;
-    out.writer.publish().map_err(TakeError::Store)
+    sink.writer.publish().map_err(TakeError::Store)
 }
 
 /// The sink that the state machine writes to.
-struct Out<'a> {
+struct StoreSink<'a> {
     scheduler: &'a SnapshotScheduler,
     cancel: &'a Cancel,
     writer: Box<dyn AnyWriter>,
-    listed: &'a ProgressGuard,
+    progress: &'a ProgressGuard,
     unsynced: u64,
+    /// The first error. Nothing is written after it.
     failed: Option<TakeError>,
 }
 
-impl Sink for Out<'_> {
+impl Sink for StoreSink<'_> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), StateError> {
         for chunk in bytes.chunks(self.scheduler.limits.chunk_bytes) {
             if self.failed.is_none() {
@@ -112,22 +117,30 @@ impl Sink for Out<'_> {
     }
 }
 
-impl Out<'_> {
+impl StoreSink<'_> {
     fn write(&mut self, chunk: &[u8]) -> Result<(), TakeError> {
-        let mut wait = self.scheduler.take_throttle.delay(chunk.len());
-        while !wait.is_zero() {
-            self.cancel.check()?;
-            let slice = wait.min(SLICE);
-            self.scheduler.runner.pause(slice);
-            wait -= slice;
-        }
+        self.wait_for_throttle(chunk.len())?;
+
         self.cancel.check()?;
         self.writer.write(chunk).map_err(TakeError::Store)?;
-        self.listed.set(self.writer.staged());
+        self.progress.set(self.writer.staged());
+
         self.unsynced += chunk.len() as u64;
         if self.unsynced >= self.scheduler.limits.sync_bytes {
             self.unsynced = 0;
             self.writer.sync().map_err(TakeError::Store)?;
+        }
+        Ok(())
+    }
+
+    /// Blocks until `bytes` may be written, or the snapshot is cancelled.
+    fn wait_for_throttle(&self, bytes: usize) -> Result<(), TakeError> {
+        let mut wait = self.scheduler.take_throttle.delay(bytes);
+        while !wait.is_zero() {
+            self.cancel.check()?;
+            let pause = wait.min(MAX_SLEEP);
+            self.scheduler.runner.pause(pause);
+            wait -= pause;
         }
         Ok(())
     }

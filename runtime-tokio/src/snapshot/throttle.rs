@@ -28,7 +28,7 @@ impl Throttle {
 
     /// Waits until `bytes` may pass. They are charged even if the wait is cancelled.
     pub(crate) async fn pass(&self, bytes: usize) {
-        let wait = self.reserve(bytes, self.started.elapsed());
+        let wait = self.delay(bytes);
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
@@ -39,10 +39,12 @@ impl Throttle {
         self.reserve(bytes, self.started.elapsed())
     }
 
+    /// Charges `bytes`, and returns the wait until all earlier requests are paid for.
     fn reserve(&self, bytes: usize, now: Duration) -> Duration {
         let Some(rate) = self.rate else { return Duration::ZERO };
-        let cost = u128::from(bytes as u64) * 1_000_000_000 / u128::from(rate.get());
-        let cost = Duration::from_nanos(u64::try_from(cost).unwrap_or(u64::MAX));
+        let cost_nanos = u128::from(bytes as u64) * 1_000_000_000 / u128::from(rate.get());
+        let cost = Duration::from_nanos(u64::try_from(cost_nanos).unwrap_or(u64::MAX));
+
         let mut paid = self.paid.lock().unwrap_or_else(PoisonError::into_inner);
         let start = (*paid).max(now.saturating_sub(BURST));
         *paid = start.saturating_add(cost);
