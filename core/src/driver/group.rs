@@ -175,9 +175,12 @@ impl GroupRules {
         message: Message,
         mut notify: impl FnMut(Notice),
     ) {
-        if !(self.unreachable.is_empty() && self.screen.is_routine(core.raft(), &message)) {
-            return self.receive_with_checks(core, now, from, message, notify);
+        let is_routine = self.unreachable.is_empty() && self.screen.is_routine(core.raft(), &message);
+        if !is_routine {
+            self.receive_with_checks(core, now, from, message, notify);
+            return;
         }
+
         if let Err(why) = core.step(now, Input::Receive { from, message }) {
             notify(Notice::Rejected { from, why });
         }
@@ -193,9 +196,11 @@ impl GroupRules {
         message: Message,
         mut notify: impl FnMut(Notice),
     ) {
+        // Any message shows that its sender is reachable again.
         if self.unreachable.contains(&from) {
             self.reachable(core, now, from);
         }
+
         if matches!(message.body, Body::PreVote { .. }) {
             check_leader(core, now, from, message.term, &mut notify);
         }
@@ -207,6 +212,7 @@ impl GroupRules {
                     notify(Notice::Rejected { from, why });
                 }
             }
+            // The vote gate has held or consumed the message.
             Ok(None) => {}
             Err(why) => notify(Notice::Fence(why)),
         }
@@ -222,6 +228,7 @@ impl GroupRules {
         mut notify: impl FnMut(Notice),
     ) {
         self.succession.declines = declines;
+
         let own = Own { raft, now, disk: &self.disk, unreachable: &self.unreachable };
         self.succession.receive(own, from, report, |to, report| notify(Notice::Report { to, report }));
     }
@@ -241,19 +248,23 @@ impl GroupRules {
 
     /// Reports that the process of `peer` has ended. Report it as unreachable first.
     pub fn ended(&mut self, core: &mut impl Core, now: Instant, peer: NodeId) {
-        if self.failover.ended(core.raft(), now, peer) {
+        let starts_failover = self.failover.ended(core.raft(), now, peer);
+        if starts_failover {
             suggest(core, now, Input::ForgetLeader);
         }
     }
 
     /// Reports that `peer` has stopped answering, although its connection is open. That matters only for a leader.
     pub fn silent(&mut self, core: &mut impl Core, now: Instant, peer: NodeId) {
-        // On a slow store, an election would outlast its timeouts. That is too much to pay for a suspicion.
-        let write = self.succession.gauges.slowest_write().max(self.disk.waited(now));
-        let is_harmless =
-            write.saturating_mul(WRITES_PER_ELECTION) < micros(core.raft().config().election_timeout);
+        // On a slow store, an election would outlast its timeouts. A mere suspicion does not justify that.
+        let slowest_write = self.succession.gauges.slowest_write().max(self.disk.waited(now));
+        let election_time = slowest_write.saturating_mul(WRITES_PER_ELECTION);
+        if election_time >= micros(core.raft().config().election_timeout) {
+            return;
+        }
 
-        if is_harmless && self.failover.ended(core.raft(), now, peer) {
+        let starts_failover = self.failover.ended(core.raft(), now, peer);
+        if starts_failover {
             self.unreachable(core, now, peer);
             suggest(core, now, Input::ForgetLeader);
         }
@@ -272,14 +283,17 @@ impl GroupRules {
     ) -> Result<Option<u64>, Rejected> {
         let took = self.disk.persisted(receipt.seq(), now);
         self.succession.gauges.last_write = took;
-        core.step(now, Input::Persisted(receipt)).map(|()| took)
+
+        core.step(now, Input::Persisted(receipt))?;
+        Ok(took)
     }
 
     /// Fires the timers that are due. Call it after each batch of inputs, when no action is pending. Returns whether the
     /// core got a tick.
     pub fn tick(&mut self, core: &mut impl Core, now: Instant, mut notify: impl FnMut(Notice)) -> bool {
         let due = self.core_deadline(core.raft()).filter(|due| *due <= now);
-        if self.is_in_grace(due, now) {
+        self.update_grace(due, now);
+        if self.grace_until.is_some() {
             return false;
         }
 
@@ -288,9 +302,11 @@ impl GroupRules {
         if due.is_some() {
             suggest(core, now, Input::Tick);
         }
+
         while let Some((why, peer, missing)) = self.screen.take_regression(core.raft(), now) {
             notify(Notice::Regression { why, peer, missing });
         }
+
         self.campaign_early(core, now);
         due.is_some()
     }
@@ -316,9 +332,15 @@ impl GroupRules {
         if self.grace_until.is_some() {
             return self.grace_until;
         }
-        let campaigns = [self.first_vote.deadline(), self.failover.deadline()];
-        let others = [self.core_deadline(raft), self.succession.deadline(), self.screen.deadline()];
-        campaigns.into_iter().filter(|_| self.campaigns_early).chain(others).flatten().min()
+
+        let timers = [
+            self.first_vote.deadline().filter(|_| self.campaigns_early),
+            self.failover.deadline().filter(|_| self.campaigns_early),
+            self.core_deadline(raft),
+            self.succession.deadline(),
+            self.screen.deadline(),
+        ];
+        timers.into_iter().flatten().min()
     }
 
     /// Returns what has stalled on this node, as of the last tick.
@@ -347,20 +369,33 @@ impl GroupRules {
 
     // ---- timers ----
 
+    /// Returns the core's deadline. That of a heartbeat is rounded up to the grid, if there is one.
     fn core_deadline(&self, raft: &Raft) -> Option<Instant> {
         let (at, reason) = raft.deadline()?;
-        let Some(grid) = self.heartbeat_grid.filter(|_| reason == Reason::Heartbeat) else { return Some(at) };
-        Some(Instant(at.0.div_ceil(grid.get()).saturating_mul(grid.get())))
+        match self.heartbeat_grid {
+            Some(grid) if reason == Reason::Heartbeat => {
+                let periods = at.0.div_ceil(grid.get());
+                Some(Instant(periods.saturating_mul(grid.get())))
+            }
+            Some(_) | None => Some(at),
+        }
     }
 
-    /// Returns whether the timers must wait for messages, because the core's tick at `due` is [`LATE`].
-    fn is_in_grace(&mut self, due: Option<Instant>, now: Instant) -> bool {
-        self.grace_until = match self.grace_until {
+    /// Starts or ends the time in which the timers wait for messages, because the core's tick at `due` is [`LATE`].
+    fn update_grace(&mut self, due: Option<Instant>, now: Instant) {
+        if let Some(until) = self.grace_until {
             // A clock that went backwards must not prolong the wait.
-            Some(until) => Some(until).filter(|until| (1..=GRACE).contains(&until.since(now))),
-            None => due.filter(|due| now.since(*due) > LATE).map(|_| now.plus(GRACE)),
-        };
-        self.grace_until.is_some()
+            let remaining = until.since(now);
+            if remaining == 0 || remaining > GRACE {
+                self.grace_until = None;
+            }
+            return;
+        }
+
+        let is_late = due.is_some_and(|due| now.since(due) > LATE);
+        if is_late {
+            self.grace_until = Some(now.plus(GRACE));
+        }
     }
 
     /// Campaigns without waiting for the election timeout: after a start, or after the leader's process has ended.
@@ -368,10 +403,14 @@ impl GroupRules {
         if !self.campaigns_early {
             return;
         }
+
         let is_reachable = |peer| !self.unreachable.contains(&peer);
         let after_start = self.first_vote.poll(core.raft(), now, is_reachable);
         let after_failure = self.failover.poll(core.raft(), now, is_reachable);
-        if after_start || (after_failure && self.succession.applies_in_time(core.raft(), now)) {
+
+        // A node whose state machine is behind would be a poor leader, so it lets its turn pass (decision 45).
+        let replaces_leader = after_failure && self.succession.applies_in_time(core.raft(), now);
+        if after_start || replaces_leader {
             suggest(core, now, Input::Campaign);
         }
     }
@@ -380,15 +419,17 @@ impl GroupRules {
     fn check_succession(&mut self, core: &mut impl Core, now: Instant, mut notify: impl FnMut(Notice)) {
         let raft = core.raft();
         if raft.transfer.is_some() || raft.is_stopped() {
-            return self.succession.postpone(raft, now);
+            self.succession.postpone(raft, now);
+            return;
         }
 
         let own = Own { raft, now, disk: &self.disk, unreachable: &self.unreachable };
         let send = |to, report| notify(Notice::Report { to, report });
         let Some((to, why)) = self.succession.poll(own, send) else { return };
 
-        if core.step(now, Input::TransferLeadership { token: HANDOVER_TOKEN, to: Some(to) }).is_ok() {
-            self.is_leaving_stall = why <= Advantage::StateMachineWorks;
+        let started = core.step(now, Input::TransferLeadership { token: HANDOVER_TOKEN, to: Some(to) });
+        if started.is_ok() {
+            self.is_leaving_stall = matches!(why, Advantage::StoreWorks | Advantage::StateMachineWorks);
             notify(Notice::HandingOver { to, why });
         }
     }
@@ -396,7 +437,12 @@ impl GroupRules {
     /// Steps down after a transfer that has failed, if a stall has caused it and still lasts.
     #[cold]
     fn transfer_ended(&mut self, core: &mut impl Core, now: Instant, mut notify: impl FnMut(Notice)) {
-        let has_failed = take(&mut self.is_leaving_stall) && core.raft().role() == RoleKind::Leader;
+        let was_leaving_stall = take(&mut self.is_leaving_stall);
+        if !was_leaving_stall {
+            return;
+        }
+
+        let has_failed = core.raft().role() == RoleKind::Leader;
         if has_failed && self.stall(core.raft(), now).is_some() {
             notify(Notice::SteppedDown);
             suggest(core, now, Input::StepDown);
@@ -415,8 +461,10 @@ fn check_leader(
 ) {
     let raft = core.raft();
     let Some(leader) = raft.leader().filter(|leader| *leader != raft.id()) else { return };
-    if candidate == leader && term == raft.term() {
-        // It no longer leads. It may have restarted before its closed port was noticed.
+
+    let is_from_leader = candidate == leader && term == raft.term();
+    if is_from_leader {
+        // A node that campaigns no longer leads. It may have restarted before its closed port was noticed.
         suggest(core, now, Input::ForgetLeader);
     } else {
         // An idle follower sends the leader nothing, so it would not notice by itself.

@@ -10,12 +10,14 @@
 //! │ admits B, and stores that: up         │
 //! │── greeting ──────────────────────────►│ up
 //! ```
+//!
+//! A node's *run position* also [advances](History::checkpoint) within a run, some seconds after a commit. Further
+//! greetings announce that to the members.
 
 use alloc::{boxed::Box, format, string::String, vec::Vec};
-use core::mem::take;
 
 use super::{
-    History, Options, Position, StateMismatch, Warning,
+    History, Options, StateMismatch, Warning,
     history::CHECKPOINT_DELAY,
     micros,
     packet::{Control, Greeting, LinkId, Packet, Payload},
@@ -39,7 +41,7 @@ pub(super) struct Links {
     max_pause: u64,
     links: Vec<Link>,
     /// The links that are up. Every packet is looked up here.
-    up: Vec<(NodeId, LinkId)>,
+    up: Vec<UpLink>,
     /// What is durable. Greetings reveal only this, so that a crash never looks like a loss.
     stored: History,
     /// What the store is writing.
@@ -48,7 +50,14 @@ pub(super) struct Links {
     current: History,
     /// `current` has a change that the store has not been given.
     is_changed: bool,
-    checkpoint_at: Option<Instant>,
+    /// When to advance this node's run position.
+    advance_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct UpLink {
+    peer: NodeId,
+    id: LinkId,
 }
 
 #[derive(Debug, Default)]
@@ -63,14 +72,15 @@ struct Link {
     is_member: bool,
     /// A packet was dropped because the link is down.
     is_wanted: bool,
-    /// The latest of our checkpoints that the peer has recorded.
-    knows_checkpoint: u64,
-    /// When to announce our checkpoint, while the peer lacks it.
+    /// The latest position within our run that the peer has recorded.
+    known_position: u64,
+    /// When to announce our run position, while the peer lacks it.
     announce_at: Option<Instant>,
     /// A greeting is due as soon as the peer's position is durable.
     owes_greeting: bool,
-    /// The earliest time of the next greeting that asks for a reply, and the pause before it.
+    /// The earliest time of the next greeting that asks for a reply.
     not_before: Instant,
+    /// The pause before that greeting, in µs.
     pause: u64,
     /// Whether the link was up when [`Links::poll`] last reported on it.
     reported: Option<bool>,
@@ -104,6 +114,7 @@ pub fn begin_run(history: &mut History, id: NodeId, run: u64, recovered: &Recove
     if is_first_start && recovered.base_membership.contains(id) {
         history.founders = recovered.base_membership.voters().iter().map(|voter| voter.0).collect();
     }
+
     history.owner = id.0;
     history.begin(run);
 }
@@ -122,7 +133,7 @@ impl Links {
             storing: None,
             current: history,
             is_changed: false,
-            checkpoint_at: None,
+            advance_at: None,
         }
     }
 
@@ -131,7 +142,7 @@ impl Links {
     /// Returns the link to `peer`, if it is up.
     #[inline(always)]
     pub(super) fn to(&self, peer: NodeId) -> Option<LinkId> {
-        self.up.iter().find(|(id, _)| *id == peer).map(|(_, link)| *link)
+        self.up.iter().find(|link| link.peer == peer).map(|link| link.id)
     }
 
     /// Asks for a link to `peer`, because a packet to or from it was dropped.
@@ -154,6 +165,7 @@ impl Links {
         for link in &mut self.links {
             link.is_member = false;
         }
+
         for member in membership.members() {
             if let Some(link) = self.link(member) {
                 link.is_member = true;
@@ -172,31 +184,40 @@ impl Links {
 
     /// Checks a peer's greeting. The link comes up in a later [`Links::poll`].
     pub(super) fn admit(&mut self, peer: NodeId, greeting: Greeting) -> Result<(), Refusal> {
-        let Some(Position { run, checkpoint, .. }) = greeting.history.position() else { return Ok(()) };
+        let Some(position) = greeting.history.position() else { return Ok(()) };
         if let Err(why) = self.check_cluster(peer, &greeting) {
             return Err(self.refuse(peer, &greeting, Some(why)));
         }
 
         let Some(link) = self.link(peer) else { return Ok(()) };
-        let is_same_run = link.theirs.position().is_some_and(|position| position.run == run);
-        if !is_same_run && link.theirs.has_run(run) {
-            // It is a delayed greeting of a run that has ended, which is no sign of a loss.
+        let is_same_run = link.theirs.position().is_some_and(|last| last.run == position.run);
+        let is_from_ended_run = !is_same_run && link.theirs.has_run(position.run);
+        if is_from_ended_run {
+            // The greeting was delayed, which is no sign of a loss.
             return Err(self.refuse(peer, &greeting, None));
         }
 
         self.compare_histories(peer, &greeting)?;
 
-        // A greeting from before a checkpoint was delayed, or comes from a virtual machine that has resumed from an
+        // A greeting with an older run position was delayed, or comes from a virtual machine that has resumed from an
         // image. It must not end our own greetings, which would fence that machine.
-        let is_current = self.current.seen(peer).is_some_and(|seen| seen.checkpoint == checkpoint);
+        let is_current = self.current.seen(peer).is_some_and(|seen| seen.checkpoint == position.checkpoint);
         let seen_of_us = greeting.history.seen(self.id).filter(|seen| seen.run == self.run);
+        let confirms_us = is_current && seen_of_us.is_some();
 
         let Some(link) = self.link(peer) else { return Ok(()) };
-        link.knows_us = is_current && seen_of_us.is_some() || is_same_run && link.knows_us;
-        link.knows_checkpoint = link.knows_checkpoint.max(seen_of_us.unwrap_or_default().checkpoint);
+        if !is_same_run {
+            // These were about the peer's previous run.
+            link.knows_us = false;
+            link.refusal = None;
+        }
+
+        link.knows_us |= confirms_us;
+        if let Some(seen) = seen_of_us {
+            link.known_position = link.known_position.max(seen.checkpoint);
+        }
         link.owes_greeting |= greeting.needs_reply;
         link.theirs = greeting.history;
-        link.refusal.take_if(|_| !is_same_run);
         Ok(())
     }
 
@@ -209,8 +230,12 @@ impl Links {
         if let Some(why) = history.fenced(self.id) {
             return Err(Refusal::Fenced(why));
         }
-        let verdict = verdict.map_err(|why| format!("{why}. Also check that no second process uses its id"));
-        if let Err(why) = verdict.and_then(|()| self.check_founders(greeting)) {
+
+        if let Err(why) = verdict {
+            let why = format!("{why}. Also check that no second process uses its id");
+            return Err(self.refuse(peer, greeting, Some(why)));
+        }
+        if let Err(why) = self.check_founders(greeting) {
             return Err(self.refuse(peer, greeting, Some(why)));
         }
 
@@ -218,6 +243,7 @@ impl Links {
         if history.founders.is_empty() && greeting.history.confirmed {
             history.founders.clone_from(&greeting.history.founders);
         }
+
         self.is_changed |= history != self.current;
         self.current = history;
         Ok(())
@@ -233,9 +259,11 @@ impl Links {
                 greeting.group, greeting.cluster
             ));
         }
+
         if peer == *id {
             return Err("it has this node's id. Check that each node has its own id and address".into());
         }
+
         if greeting.to != id.0 {
             return Err(format!(
                 "it takes this node, node {id}, for node {}. Check its addresses",
@@ -249,7 +277,9 @@ impl Links {
     fn check_founders(&self, greeting: &Greeting) -> Result<(), String> {
         let ours = &self.current.founders;
         let theirs = &greeting.history.founders;
-        if !ours.is_empty() && !theirs.is_empty() && ours != theirs {
+
+        let are_both_known = !ours.is_empty() && !theirs.is_empty();
+        if are_both_known && ours != theirs {
             return Err(format!(
                 "its cluster was created with the voters {theirs:?}, and this node's with {ours:?}. Create the store \
                  of every founding node with the same voters, and that of a later node with voters that exclude it"
@@ -258,17 +288,23 @@ impl Links {
         Ok(())
     }
 
+    /// Refuses a greeting. Without `why`, the operator is not warned.
     fn refuse(&mut self, peer: NodeId, greeting: &Greeting, why: Option<String>) -> Refusal {
         // The reply asks for none, or two nodes that refuse each other would never stop.
-        let reply = (greeting.needs_reply && peer != self.id).then(|| self.greeting(peer, false));
+        let owes_reply = greeting.needs_reply && peer != self.id;
+        let reply = owes_reply.then(|| self.greeting(peer, false));
 
+        // A refused peer keeps greeting, so the same reason is not reported twice in a row.
         let mut warning = None;
-        if let Some((link, why)) = self.any_link(peer).zip(why)
+        let link = self.any_link(peer);
+        if let Some(link) = link
+            && let Some(why) = why
             && link.refusal.as_ref() != Some(&why)
         {
             warning = Some(Warning(format!("refusing node {peer}: {why}")));
             link.refusal = Some(why);
         }
+
         Refusal::Peer { reply, warning }
     }
 
@@ -289,26 +325,41 @@ impl Links {
         // At the end of time, a greeting could not be postponed, and would be due for ever.
         let now = now.min(Instant(u64::MAX - 1));
 
-        let Self { links, stored, max_pause, up, run, .. } = self;
-        let due = links.iter_mut().find_map(|link| Some((link.peer, link.poll(stored, now, *max_pause)?)));
-
-        up.clear();
-        up.extend(links.iter().filter_map(|link| Some((link.peer, LinkId::between(*run, link.up?)))));
-
-        let (peer, due) = due?;
-        Some(match due {
-            Due::Greeting { needs_reply } => {
-                LinkEvent::Greet { to: peer, packet: self.greeting(peer, needs_reply) }
-            }
-            Due::Report { is_up: true } => LinkEvent::Up(peer),
-            Due::Report { is_up: false } => LinkEvent::Down(peer),
-        })
+        let event = self.next_event(now);
+        self.list_up_links();
+        event
     }
 
-    /// Returns when a greeting or a checkpoint is due.
+    /// Polls the links in order, up to the first that has something due.
+    fn next_event(&mut self, now: Instant) -> Option<LinkEvent> {
+        for link in &mut self.links {
+            let peer = link.peer;
+            let Some(due) = link.poll(&self.stored, now, self.max_pause) else { continue };
+
+            return Some(match due {
+                Due::Greeting { needs_reply } => {
+                    LinkEvent::Greet { to: peer, packet: self.greeting(peer, needs_reply) }
+                }
+                Due::Report { is_up: true } => LinkEvent::Up(peer),
+                Due::Report { is_up: false } => LinkEvent::Down(peer),
+            });
+        }
+        None
+    }
+
+    fn list_up_links(&mut self) {
+        self.up.clear();
+        for link in &self.links {
+            if let Some(their_run) = link.up {
+                self.up.push(UpLink { peer: link.peer, id: LinkId::between(self.run, their_run) });
+            }
+        }
+    }
+
+    /// Returns when a greeting or a new run position is due.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let greetings = self.links.iter().flat_map(|link| [link.next_attempt(), link.announce_at]);
-        greetings.flatten().chain(self.checkpoint_at).min()
+        greetings.flatten().chain(self.advance_at).min()
     }
 
     // ---- the history ----
@@ -316,15 +367,26 @@ impl Links {
     /// Notes that an entry has committed.
     pub(super) fn committed(&mut self, now: Instant) {
         // This needs no write of its own.
-        for history in [&mut self.stored, &mut self.current].into_iter().chain(&mut self.storing) {
-            history.confirm();
+        self.stored.confirm();
+        self.current.confirm();
+        if let Some(storing) = &mut self.storing {
+            storing.confirm();
         }
-        self.checkpoint_at.get_or_insert(now.plus(micros(CHECKPOINT_DELAY)));
+
+        self.advance_at.get_or_insert(now.plus(micros(CHECKPOINT_DELAY)));
     }
 
-    /// Takes a checkpoint if one is due. It exposes a copy of the store that was made during this run.
+    /// Advances the run position if that is due. This exposes a copy of the store that was made during this run.
     pub(super) fn tick(&mut self, now: Instant) {
-        if self.checkpoint_at.take_if(|at| *at <= now).is_some() && !self.current.peers().is_empty() {
+        let is_due = self.advance_at.is_some_and(|at| at <= now);
+        if !is_due {
+            return;
+        }
+        self.advance_at = None;
+
+        // Only a peer can tell that a copy is stale (decision 34).
+        let has_witness = !self.current.peers().is_empty();
+        if has_witness {
             self.current.checkpoint();
             self.is_changed = true;
         }
@@ -343,10 +405,13 @@ impl Links {
 
     /// Returns the metadata for the store, if the history has changed and its last change is durable.
     pub(super) fn take_metadata(&mut self) -> Option<Vec<u8>> {
-        if self.storing.is_some() || !take(&mut self.is_changed) {
+        if self.storing.is_some() || !self.is_changed {
             return None;
         }
-        Some(self.storing.insert(self.current.clone()).to_bytes())
+
+        self.is_changed = false;
+        self.storing = Some(self.current.clone());
+        Some(self.current.to_bytes())
     }
 
     /// Notes that the last metadata is durable.
@@ -358,36 +423,43 @@ impl Links {
 
     // ---- the table ----
 
+    /// Finds or adds the entry for `peer`, unless that is this node.
     fn link(&mut self, peer: NodeId) -> Option<&mut Link> {
         if peer == self.id { None } else { self.any_link(peer) }
     }
 
     /// Finds or adds the entry for `peer`. That of this node's own id only remembers a refusal.
     fn any_link(&mut self, peer: NodeId) -> Option<&mut Link> {
-        if self.links.iter().all(|link| link.peer != peer) {
+        let is_new = self.links.iter().all(|link| link.peer != peer);
+        if is_new {
             if self.links.len() >= MAX_LINKS {
                 self.links.retain(|link| link.is_member || link.up.is_some());
             }
+
+            // This node must not be reported as unreachable, so its own entry starts as already reported.
             let reported = (peer == self.id).then_some(false);
             self.links.push(Link { peer, reported, ..Link::default() });
         }
+
         self.links.iter_mut().find(|link| link.peer == peer)
     }
 }
 
+/// What one link needs next.
 enum Due {
     Greeting { needs_reply: bool },
     Report { is_up: bool },
 }
 
 impl Link {
+    /// Brings the link up or down, and returns what is due. `stored` is this node's durable history.
     fn poll(&mut self, stored: &History, now: Instant, max_pause: u64) -> Option<Due> {
         // A node that has not recorded the peer's run would forget it in a crash, and could not witness its loss.
         let theirs = self.theirs.position().unwrap_or_default();
         let recorded = stored.seen(self.peer).filter(|seen| seen.run == theirs.run);
-        self.up = recorded.map(|seen| seen.run).filter(|_| self.knows_us);
+        let is_up = recorded.is_some() && self.knows_us;
 
-        let is_up = self.up.is_some();
+        self.up = is_up.then_some(theirs.run);
         if is_up {
             self.is_wanted = false;
             self.not_before = Instant(0);
@@ -395,31 +467,40 @@ impl Link {
         }
 
         // The greeting goes first, because the peer drops Raft traffic until it has arrived.
-        if self.owes_greeting && recorded.is_some_and(|seen| seen.checkpoint >= theirs.checkpoint) {
+        let is_position_durable = recorded.is_some_and(|seen| seen.checkpoint >= theirs.checkpoint);
+        if self.owes_greeting && is_position_durable {
             self.owes_greeting = false;
             return Some(Due::Greeting { needs_reply: !is_up });
         }
+
         if self.next_attempt().is_some_and(|at| at <= now) {
+            let first_pause = max_pause / FIRST_PAUSE_DIVISOR;
             self.is_wanted = false;
-            self.pause = self.pause.saturating_mul(2).max(max_pause / FIRST_PAUSE_DIVISOR).min(max_pause);
+            self.pause = self.pause.saturating_mul(2).max(first_pause).min(max_pause);
             self.not_before = now.plus(self.pause);
             return Some(Due::Greeting { needs_reply: true });
         }
 
-        // A member that lacks our checkpoint could not expose an older copy, so it is told until it has answered.
-        let checkpoint = stored.position().unwrap_or_default().checkpoint;
-        let lacks_checkpoint = is_up && self.is_member && self.knows_checkpoint < checkpoint;
-        self.announce_at = lacks_checkpoint.then(|| self.announce_at.unwrap_or(now));
-        if self.announce_at.is_some_and(|at| at <= now) {
+        // A member that lacks our run position could not expose an older copy, so it is told until it has answered.
+        let our_position = stored.position().unwrap_or_default().checkpoint;
+        let lacks_position = is_up && self.is_member && self.known_position < our_position;
+        if !lacks_position {
+            self.announce_at = None;
+        } else if self.announce_at.is_none_or(|at| at <= now) {
             self.announce_at = Some(now.plus(max_pause));
             return Some(Due::Greeting { needs_reply: true });
         }
 
-        (self.reported.replace(is_up) != Some(is_up)).then_some(Due::Report { is_up })
+        if self.reported != Some(is_up) {
+            self.reported = Some(is_up);
+            return Some(Due::Report { is_up });
+        }
+        None
     }
 
     /// Returns when to ask the peer for a greeting, if the link is needed and down.
     fn next_attempt(&self) -> Option<Instant> {
-        (self.up.is_none() && (self.is_member || self.is_wanted)).then_some(self.not_before)
+        let is_needed = self.is_member || self.is_wanted;
+        (is_needed && self.up.is_none()).then_some(self.not_before)
     }
 }

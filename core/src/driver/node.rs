@@ -4,7 +4,7 @@
 //! cost out of the path of an entry.
 
 use alloc::{boxed::Box, collections::VecDeque, format, string::String, vec::Vec};
-use core::mem::take;
+use core::mem::{replace, take};
 
 use super::{
     Action, ApplyJob, Error, Finished, History, Input, Options, Packet, Screen, SnapshotJob, StateMismatch,
@@ -59,17 +59,24 @@ pub struct NodeRules {
     /// No timer is due before this.
     wake_at: Instant,
     applied: Index,
-    /// Confirmed reads that wait for the state machine to reach their index.
-    reads: Vec<(Index, Tokens)>,
+    reads: Vec<WaitingReads>,
     /// When the state machine's next step of cleanup is due.
     tidy_at: Option<Instant>,
     /// A snapshot that the store has installed, until the core asks to restore it.
     installed: Option<Reader>,
     snapshot_jobs_begun: u64,
     snapshot_jobs_ended: u64,
-    /// For the jobs of the store, the state machine and the snapshots.
-    watchdogs: [Watchdog; 3],
+    store_watchdog: Watchdog,
+    apply_watchdog: Watchdog,
+    snapshot_watchdog: Watchdog,
     phase: Phase,
+}
+
+/// Confirmed reads that wait for the state machine to reach their index.
+#[derive(Debug)]
+struct WaitingReads {
+    index: Index,
+    tokens: Tokens,
 }
 
 #[derive(Debug)]
@@ -106,6 +113,9 @@ impl NodeRules {
         let mut links = Links::new(options, start.history);
         links.set_members(raft.membership());
 
+        let patience = config.election_timeout.saturating_mul(PATIENCE);
+        let snapshot_patience = config.election_timeout.saturating_mul(SNAPSHOT_PATIENCE);
+
         Self {
             id: config.id,
             run: options.run,
@@ -123,9 +133,9 @@ impl NodeRules {
             installed: None,
             snapshot_jobs_begun: 0,
             snapshot_jobs_ended: 0,
-            watchdogs: [("Store", PATIENCE), ("Apply", PATIENCE), ("Snapshot", SNAPSHOT_PATIENCE)].map(
-                |(action, timeouts)| Watchdog::new(action, config.election_timeout.saturating_mul(timeouts)),
-            ),
+            store_watchdog: Watchdog::new("Store", patience),
+            apply_watchdog: Watchdog::new("Apply", patience),
+            snapshot_watchdog: Watchdog::new("Snapshot", snapshot_patience),
             phase: Phase::Running,
         }
     }
@@ -183,7 +193,7 @@ impl NodeRules {
                     return Some(Action::Apply(ApplyJob(MachineWork::Apply(apply))));
                 }
                 Some(action) => self.perform(core, now, action),
-                None if now >= self.wake_at && now != NEVER => self.tick(core, now),
+                None if self.is_tick_due(now) => self.tick(core, now),
                 // The store's job comes last, so that it has every write so far.
                 None => return self.store.take_job().map(Action::Store),
             }
@@ -206,7 +216,8 @@ impl NodeRules {
     #[must_use]
     #[inline(always)]
     pub fn seal(&self, to: NodeId, message: Message) -> Option<Packet> {
-        Some(Packet { from: self.id, link: self.links.to(to)?, payload: Payload::Message(message) })
+        let link = self.links.to(to)?;
+        Some(Packet { from: self.id, link, payload: Payload::Message(message) })
     }
 
     /// Returns the rules of the group.
@@ -217,7 +228,10 @@ impl NodeRules {
     // ---- peers ----
 
     #[inline(always)]
-    fn receive(&mut self, core: &mut impl Core, now: Instant, Packet { from, link, payload }: Packet) {
+    fn receive(&mut self, core: &mut impl Core, now: Instant, packet: Packet) {
+        let Packet { from, link, payload } = packet;
+
+        // Only a run that has been admitted may reach the core. Any other may have lost state (decision 34).
         let is_linked = self.links.to(from) == Some(link);
         match payload {
             Payload::Message(message) if is_linked => self.receive_message(core, now, from, message),
@@ -230,6 +244,7 @@ impl NodeRules {
     fn receive_message(&mut self, core: &mut impl Core, now: Instant, from: NodeId, message: Message) {
         let notices = &mut self.notices;
         self.rules.receive(core, now, from, message, |notice| notices.push(notice));
+
         if !self.notices.is_empty() {
             self.handle_notices(core, now);
         }
@@ -249,29 +264,41 @@ impl NodeRules {
             return;
         }
 
-        let step = match control {
-            Control::Greeting(greeting) => return self.greeted(core, now, from, greeting),
-            _ if !is_linked => return self.want_link(from),
-            Control::Chunk(chunk) => self.snapshots.chunk(core.raft(), from, chunk),
-            Control::Wanted(wanted) => self.snapshots.wanted(core.raft(), from, wanted),
-            Control::Report(report) => {
-                let notices = &mut self.notices;
-                self.rules.receive_report(core.raft(), now, (from, report), false, |it| notices.push(it));
-                return self.handle_notices(core, now);
+        match control {
+            // A greeting needs no link, because it is what brings one up.
+            Control::Greeting(greeting) => self.receive_greeting(core, now, from, greeting),
+            _ if !is_linked => self.want_link(from),
+            Control::Chunk(chunk) => {
+                let step = self.snapshots.chunk(core.raft(), from, chunk);
+                self.take_steps(core, now, step);
             }
-        };
-        self.take_steps(core, now, step);
+            Control::Wanted(wanted) => {
+                let step = self.snapshots.wanted(core.raft(), from, wanted);
+                self.take_steps(core, now, step);
+            }
+            Control::Report(report) => {
+                let declines = false;
+                let notify = |notice| self.notices.push(notice);
+                self.rules.receive_report(core.raft(), now, (from, report), declines, notify);
+                self.handle_notices(core, now);
+            }
+        }
     }
 
-    fn greeted(&mut self, core: &mut impl Core, now: Instant, peer: NodeId, greeting: Greeting) {
+    fn receive_greeting(&mut self, core: &mut impl Core, now: Instant, peer: NodeId, greeting: Greeting) {
         match self.links.admit(peer, greeting) {
             Ok(()) => {}
             Err(Refusal::Fenced(why)) => self.fence(core, now, why),
             Err(Refusal::Peer { reply, warning }) => {
-                self.ready.extend(reply.map(|packet| Action::Send { to: peer, packet }));
-                self.ready.extend(warning.map(Action::Warning));
+                if let Some(packet) = reply {
+                    self.ready.push_back(Action::Send { to: peer, packet });
+                }
+                if let Some(warning) = warning {
+                    self.ready.push_back(Action::Warning(warning));
+                }
             }
         }
+
         self.poll_links(core, now);
     }
 
@@ -299,6 +326,7 @@ impl NodeRules {
                 LinkEvent::Down(peer) => self.rules.unreachable(core, now, peer),
             }
         }
+
         self.store_history();
         self.wake();
     }
@@ -310,12 +338,13 @@ impl NodeRules {
     }
 
     fn send(&mut self, to: NodeId, payload: Payload) {
-        match self.links.to(to) {
-            Some(link) => {
-                self.ready.push_back(Action::Send { to, packet: Packet { from: self.id, link, payload } });
-            }
-            None => self.want_link(to),
-        }
+        let Some(link) = self.links.to(to) else {
+            self.want_link(to);
+            return;
+        };
+
+        let packet = Packet { from: self.id, link, payload };
+        self.ready.push_back(Action::Send { to, packet });
     }
 
     #[cold]
@@ -329,7 +358,8 @@ impl NodeRules {
                 Notice::Fence(why) => self.fence(core, now, why),
                 // Correct peers cause these, for example with a message that was delayed.
                 Notice::Rejected { .. } => {}
-                // So can a follower that falls silent after one. A follower that has lost entries stops by itself.
+                // A delayed message also causes this, if its sender then falls silent. A follower that has really lost
+                // entries stops by itself.
                 Notice::Regression { .. } => {}
                 Notice::Report { to, report } => {
                     self.send(to, Payload::Control(Box::new(Control::Report(report))));
@@ -342,6 +372,7 @@ impl NodeRules {
                 Notice::SteppedDown => {}
             }
         }
+
         self.wake();
     }
 
@@ -351,6 +382,7 @@ impl NodeRules {
     #[inline(never)]
     fn request(&mut self, core: &mut impl Core, now: Instant, input: raft::Input) -> Result<(), Rejected> {
         core.step(now, input)?;
+
         if let Some((at, _)) = core.raft().deadline() {
             self.wake_by(at);
         }
@@ -360,17 +392,23 @@ impl NodeRules {
     /// Bounds the reads that wait for the state machine, which the core no longer counts.
     fn check_reads(&self, raft: &Raft) -> Result<(), Rejected> {
         let bound = raft.config().max_reads;
-        if self.reads.len() < bound {
-            return Ok(());
+        if self.reads.len() >= bound {
+            return Err(Rejected::Overloaded { what: Resource::Reads, bound: bound as u64 });
         }
-        Err(Rejected::Overloaded { what: Resource::Reads, bound: bound as u64 })
+        Ok(())
     }
 
     fn resolve(&mut self, tokens: Tokens, outcome: Outcome) {
+        // The rules have started this transfer themselves, so no caller waits for it.
+        if tokens == Tokens::one(HANDOVER_TOKEN) {
+            return;
+        }
+
         match outcome {
-            _ if tokens == Tokens::one(HANDOVER_TOKEN) => {}
             // The state machine may be on another thread, and behind.
-            Outcome::Read { index } if index > self.applied => self.reads.push((index, tokens)),
+            Outcome::Read { index } if index > self.applied => {
+                self.reads.push(WaitingReads { index, tokens });
+            }
             Outcome::Read { .. }
             | Outcome::Changed { .. }
             | Outcome::Transferred { .. }
@@ -379,10 +417,11 @@ impl NodeRules {
         }
     }
 
+    /// Resolves the reads whose index has been applied. The others go on waiting.
     #[cold]
     #[inline(never)]
     fn release_reads(&mut self) {
-        for (index, tokens) in take(&mut self.reads) {
+        for WaitingReads { index, tokens } in take(&mut self.reads) {
             self.resolve(tokens, Outcome::Read { index });
         }
     }
@@ -397,6 +436,7 @@ impl NodeRules {
             raft::Action::Restore(snapshot) => {
                 let reader = self.installed.take_if(|reader| reader.info().snapshot.last == snapshot.last);
                 let bytes = reader.as_ref().map_or(0, |reader| reader.info().bytes);
+
                 self.snapshots.compaction.log.restored(snapshot.last.index, bytes);
                 self.ready.push_back(Action::Apply(ApplyJob(MachineWork::Restore(snapshot, reader))));
             }
@@ -420,6 +460,7 @@ impl NodeRules {
         let notices = &mut self.notices;
         self.rules.event(core, now, &event, |notice| notices.push(notice));
         self.ready.push_back(Action::Event(event));
+
         // This also wakes the timers, which any event may have moved.
         self.handle_notices(core, now);
     }
@@ -427,7 +468,10 @@ impl NodeRules {
     // ---- jobs ----
 
     #[inline(always)]
-    fn finished(&mut self, core: &mut impl Core, now: Instant, Finished { run, result }: Finished) {
+    fn finished(&mut self, core: &mut impl Core, now: Instant, finished: Finished) {
+        let Finished { run, result } = finished;
+
+        // A job may outlive the driver that issued it.
         if run != self.run {
             return;
         }
@@ -439,26 +483,32 @@ impl NodeRules {
                 self.finished_other(core, now, result);
             }
         }
+
         self.wake_by(now.plus(FOLLOW_UP));
     }
 
     #[inline(always)]
     fn stored(&mut self, core: &mut impl Core, now: Instant, mut work: Box<StoreWork>) {
         if let Some(receipt) = work.take_receipt() {
-            if self.snapshots.compaction.durable(receipt.seq()) {
+            let can_compact = self.snapshots.compaction.durable(receipt.seq());
+            if can_compact {
                 self.wake();
             }
+
             // Only a core that has stopped rejects it.
             let _stopped = self.rules.persisted(core, now, receipt);
             self.store.written(now);
         }
 
-        if take(&mut work.has_other_work) {
+        if work.has_other_work {
+            work.has_other_work = false;
             self.stored_other(core, now, &mut work);
         }
+
         self.store.finished(work);
     }
 
+    /// Handles the rarer results of a store job: an installed snapshot, loaded entries and a stored history.
     #[cold]
     #[inline(never)]
     fn stored_other(&mut self, core: &mut impl Core, now: Instant, work: &mut StoreWork) {
@@ -466,12 +516,16 @@ impl NodeRules {
         if work.installed.is_some() {
             self.installed = work.installed.take();
         }
+
         for (id, result) in work.loaded.drain(..) {
-            if let Err(why @ Rejected::BadLoad) = core.step(now, raft::Input::Loaded { id, result }) {
+            let stepped = core.step(now, raft::Input::Loaded { id, result });
+            if let Err(why @ Rejected::BadLoad) = stepped {
                 self.stop(core, now, Error::store(why));
             }
         }
-        if work.metadata.take().is_some() {
+
+        if work.metadata.is_some() {
+            work.metadata = None;
             self.links.stored();
             self.poll_links(core, now);
         }
@@ -485,9 +539,11 @@ impl NodeRules {
             // Only a core that has stopped rejects it.
             let _stopped = core.step(now, raft::Input::Applied { up_to });
         }
+
         if !self.reads.is_empty() {
             self.release_reads();
         }
+
         if !is_tidy {
             let at = *self.tidy_at.get_or_insert(now.plus(TIDY_PAUSE));
             self.wake_by(at);
@@ -498,7 +554,10 @@ impl NodeRules {
     #[inline(never)]
     fn finished_other(&mut self, core: &mut impl Core, now: Instant, result: JobResult) {
         let step = match result {
-            JobResult::Failed(error) => return self.fail(core, now, *error),
+            JobResult::Failed(error) => {
+                self.fail(core, now, *error);
+                return;
+            }
             _ if !self.is_running() => None,
             JobResult::Machine(result) => self.snapshots.frozen(core.raft(), now, *result),
             JobResult::Snapshot(result) => {
@@ -508,6 +567,7 @@ impl NodeRules {
             // `finished` handles these.
             JobResult::Stored(_) | JobResult::Applied { .. } => None,
         };
+
         self.take_steps(core, now, step);
         self.wake();
     }
@@ -541,12 +601,19 @@ impl NodeRules {
         self.wake_at = self.wake_at.min(at);
     }
 
+    #[inline(always)]
+    fn is_tick_due(&self, now: Instant) -> bool {
+        // At `NEVER`, a tick could not move `wake_at` past `now`, and `poll` would not return.
+        now >= self.wake_at && now != NEVER
+    }
+
     /// Fires the timers that are due. No action of the core may be pending.
     #[cold]
     #[inline(never)]
     fn tick(&mut self, core: &mut impl Core, now: Instant) {
         if !self.is_running() {
-            return self.report_stop();
+            self.report_stop();
+            return;
         }
 
         // These two come before anything that steps the core, because they must not run ahead of its actions.
@@ -558,48 +625,76 @@ impl NodeRules {
         // The links come before the rules, which campaign only if a quorum is reachable.
         self.links.tick(now);
         self.poll_links(core, now);
+
         let notices = &mut self.notices;
         self.rules.tick(core, now, |notice| notices.push(notice));
         self.handle_notices(core, now);
 
         self.store.tick(now);
-        if self.tidy_at.take_if(|at| *at <= now).is_some() {
+
+        if self.tidy_at.is_some_and(|at| at <= now) {
+            self.tidy_at = None;
             self.ready.push_back(Action::Apply(ApplyJob(MachineWork::Tidy)));
         }
 
         self.check_jobs(core.raft(), now);
 
+        // A timer that is still due must not keep `poll` from returning.
+        let next = self.earliest_timer(core.raft(), now).unwrap_or(NEVER);
+        self.wake_at = next.max(now.plus(1));
+    }
+
+    fn earliest_timer(&mut self, raft: &Raft, now: Instant) -> Option<Instant> {
+        // A message can draw a new election timeout without an event. It then ends no earlier than this.
+        let earliest_election = raft.deadline().map(|_| now.plus(micros(raft.config().election_timeout)));
+
         let deadlines = [
-            self.rules.deadline(core.raft()),
-            // A message can draw a new election timeout without an event. It then ends no earlier than this.
-            core.raft().deadline().map(|_| now.plus(micros(core.raft().config().election_timeout))),
+            self.rules.deadline(raft),
+            earliest_election,
             self.links.deadline(),
             self.store.deadline(),
             self.snapshots.deadline(self.applied),
             self.tidy_at,
-            self.watchdogs.iter().filter_map(Watchdog::deadline).min(),
+            self.store_watchdog.deadline(),
+            self.apply_watchdog.deadline(),
+            self.snapshot_watchdog.deadline(),
         ];
-        // A timer that is still due must not keep `poll` from returning.
-        self.wake_at = deadlines.into_iter().flatten().min().unwrap_or(NEVER).max(now.plus(1));
+        deadlines.into_iter().flatten().min()
     }
 
+    /// Warns of each kind of job that is outstanding and has stopped making progress.
     fn check_jobs(&mut self, raft: &Raft, now: Instant) {
-        let store = self.store.progress();
-        let machine = (self.applied < raft.handed()).then_some(self.applied.0);
-        let snapshots = Some(self.snapshot_jobs_ended).filter(|ended| *ended != self.snapshot_jobs_begun);
+        if let Some(text) = self.store_watchdog.check(now, self.store.progress()) {
+            self.warn(text);
+        }
 
-        for (watchdog, progress) in self.watchdogs.iter_mut().zip([store, machine, snapshots]) {
-            self.ready.extend(watchdog.check(now, progress).map(|text| Action::Warning(Warning(text))));
+        let is_applying = self.applied < raft.handed();
+        let progress = is_applying.then_some(self.applied.0);
+        if let Some(text) = self.apply_watchdog.check(now, progress) {
+            self.warn(text);
+        }
+
+        let has_snapshot_job = self.snapshot_jobs_ended != self.snapshot_jobs_begun;
+        let progress = has_snapshot_job.then_some(self.snapshot_jobs_ended);
+        if let Some(text) = self.snapshot_watchdog.check(now, progress) {
+            self.warn(text);
         }
     }
 
     fn update_commit_hint(&mut self, raft: &Raft, now: Instant) {
         let screen = self.rules.screen();
-        if screen.advance(raft, now) {
+        let has_advanced = screen.advance(raft, now);
+        if has_advanced {
             self.links.committed(now);
         }
-        // The tick itself was delayed, so the hint need not wait any longer.
-        if let Some(hint) = screen.take_due_hint(now).or_else(|| screen.take_hint()) {
+
+        // The tick itself was delayed, so the hint need not wait any longer. `take_due_hint` comes first because it also
+        // clears the hint's timer.
+        let mut hint = screen.take_due_hint(now);
+        if hint.is_none() {
+            hint = screen.take_hint();
+        }
+        if let Some(hint) = hint {
             self.store.hint(hint, now);
         }
     }
@@ -642,6 +737,7 @@ impl NodeRules {
             }
             suggest(core, now, raft::Input::StorageFailed);
         }
+
         self.wake();
     }
 
@@ -649,15 +745,20 @@ impl NodeRules {
     fn report_stop(&mut self) {
         // The result of the store's job wakes the timers.
         self.wake_at = NEVER;
-        if self.links.is_storing() && !self.store.is_closed() {
+
+        // A fence must be durable before the error is reported, unless the store itself has failed.
+        let awaits_history = self.links.is_storing() && !self.store.is_closed();
+        if awaits_history {
             return;
         }
 
         self.store.close();
-        for (_, tokens) in take(&mut self.reads) {
+        for WaitingReads { tokens, .. } in take(&mut self.reads) {
             self.resolve(tokens, Outcome::Unknown);
         }
-        if let Phase::Stopping(error) = core::mem::replace(&mut self.phase, Phase::Stopped) {
+
+        let previous = replace(&mut self.phase, Phase::Stopped);
+        if let Phase::Stopping(error) = previous {
             self.ready.push_back(Action::Stop(error));
         }
     }
