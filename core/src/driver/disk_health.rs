@@ -48,9 +48,14 @@ impl DiskHealth {
     /// Records that all writes up to `seq` are durable. Returns the wait in µs, if writes were outstanding.
     #[inline]
     pub fn persisted(&mut self, seq: WriteSeq, now: Instant) -> Option<u64> {
+        let waited = self.since.map(|since| now.since(since));
+
+        // Progress ends any stall. The wait starts again for the writes that remain.
+        let has_more_writes = seq < self.sent;
         self.response = Response::None;
-        let before = core::mem::replace(&mut self.since, (seq < self.sent).then_some(now));
-        before.map(|since| now.since(since))
+        self.since = has_more_writes.then_some(now);
+
+        waited
     }
 
     /// Returns how long writes have been outstanding without progress, in µs.
@@ -64,23 +69,34 @@ impl DiskHealth {
 
     /// Like [`DiskHealth::waited`], if that makes a stall.
     pub(super) fn stalled_for(&self, now: Instant) -> Option<u64> {
-        Some(self.waited(now)).filter(|waited| self.is_stall(*waited))
+        let waited = self.waited(now);
+        self.is_stall(waited).then_some(waited)
     }
 
     /// Returns when the store will count as stalled.
     #[must_use]
     pub fn deadline(&self, role: RoleKind) -> Option<Instant> {
-        let watching = self.response == Response::None && role == RoleKind::Leader;
-        self.since.filter(|_| watching).map(|since| since.plus(self.timeout))
+        let is_watching = self.response == Response::None && role == RoleKind::Leader;
+        if !is_watching {
+            return None;
+        }
+        self.since.map(|since| since.plus(self.timeout))
     }
 
     /// Returns the length of the stall if the caller must transfer leadership now. Reports each stall once.
     pub fn poll(&mut self, now: Instant, role: RoleKind, membership: &Membership) -> Option<Duration> {
-        self.deadline(role).filter(|deadline| *deadline <= now)?;
+        let deadline = self.deadline(role)?;
+        if now < deadline {
+            return None;
+        }
+
+        // A sole voter has nobody to hand over to. The stall still counts as handled, because an expired deadline would
+        // make the driver spin.
         if membership.voters().len() < 2 {
             self.response = Response::Done;
             return None;
         }
+
         self.response = Response::Transferring;
         self.since.map(|since| Duration::from_micros(now.since(since)))
     }

@@ -48,10 +48,14 @@ impl Failover {
     /// [`Input::ForgetLeader`](crate::Input::ForgetLeader), and then poll.
     pub fn ended(&mut self, raft: &Raft, now: Instant, peer: NodeId) -> bool {
         let config = raft.config();
-        let harmless = config.pre_vote && config.check_quorum && !config.lease_reads;
-        if !harmless || peer == config.id || raft.leader() != Some(peer) {
+
+        // A false report must not depose a working leader, or cut its lease short.
+        let is_harmless = config.pre_vote && config.check_quorum && !config.lease_reads;
+        let is_our_leader = peer != config.id && raft.leader() == Some(peer);
+        if !is_harmless || !is_our_leader {
             return false;
         }
+
         // By then, even followers that got no report have stopped withholding their votes.
         let until = now.plus(micros(config.election_timeout).saturating_mul(2));
         self.outage =
@@ -72,32 +76,57 @@ impl Failover {
 
     /// Returns `true` if the driver should now step [`Input::Campaign`](crate::Input::Campaign).
     pub fn poll(&mut self, raft: &Raft, now: Instant, is_reachable: impl Fn(NodeId) -> bool) -> bool {
-        self.outage.take_if(|outage| raft.leader().is_some() || outage.until <= now);
         let Some(outage) = &mut self.outage else { return false };
+
+        let is_over = raft.leader().is_some() || outage.until <= now;
+        if is_over {
+            self.outage = None;
+            return false;
+        }
+
         let config = raft.config();
-        let reachable = |peer| peer == config.id || peer != outage.leader && is_reachable(peer);
-        let Some(turn) = turn(raft.membership(), config.group, config.id, reachable) else {
+        let is_live_peer = |peer| peer != outage.leader && is_reachable(peer);
+        let can_vote = |node| node == config.id || is_live_peer(node);
+        let Some(turn) = turn(raft.membership(), config.group, config.id, can_vote) else {
             outage.next = None;
             return false;
         };
+
+        outage.poll(raft, now, turn)
+    }
+}
+
+impl Outage {
+    /// Schedules the next campaign, and returns whether one is due now. `turn` voters go before this node.
+    fn poll(&mut self, raft: &Raft, now: Instant, turn: u64) -> bool {
+        let config = raft.config();
         let heartbeat = micros(config.heartbeat_interval);
-        let elections = u32::try_from(raft.term().0.saturating_sub(outage.term.0)).unwrap_or(u32::MAX);
-        let stagger = (heartbeat / TURNS_PER_HEARTBEAT).saturating_mul(BACKOFF.saturating_pow(elections));
-        let round = stagger.saturating_mul(raft.membership().voters().len() as u64);
+
+        // Each term since the leader's is an election that has not produced a leader yet.
+        let elections = u32::try_from(raft.term().0.saturating_sub(self.term.0)).unwrap_or(u32::MAX);
+        let turn_length = (heartbeat / TURNS_PER_HEARTBEAT).saturating_mul(BACKOFF.saturating_pow(elections));
+        let round_length = turn_length.saturating_mul(raft.membership().voters().len() as u64);
+
         // A node with a lower priority lets the others go first.
-        let patience = if config.priority == u8::MAX { 0 } else { round };
-        let first = now.plus(stagger.saturating_mul(turn)).plus(patience).min(outage.until);
-        if elections > outage.elections {
-            outage.elections = elections;
-            outage.next = Some(first.plus(stagger.saturating_mul(TURNS_PER_ELECTION)).min(outage.until));
+        let priority_delay = if config.priority == u8::MAX { 0 } else { round_length };
+        let own_turn = now.plus(turn_length.saturating_mul(turn)).plus(priority_delay).min(self.until);
+
+        // An election that has just begun gets time for its disk writes, before the turns start again.
+        if elections > self.elections {
+            let election_length = turn_length.saturating_mul(TURNS_PER_ELECTION);
+            self.elections = elections;
+            self.next = Some(own_turn.plus(election_length).min(self.until));
         }
-        let due = *outage.next.get_or_insert(first) <= now;
-        if due {
-            // A campaign discards the replies to the previous one, so the pause must grow past a round trip.
-            outage.pause = outage.pause.saturating_mul(2).max(round).min(heartbeat);
-            outage.next = Some(now.plus(outage.pause));
+
+        let campaign_at = *self.next.get_or_insert(own_turn);
+        if now < campaign_at {
+            return false;
         }
-        due
+
+        // A campaign discards the replies to the previous one, so the pause must grow past a round trip.
+        self.pause = self.pause.saturating_mul(2).max(round_length).min(heartbeat);
+        self.next = Some(now.plus(self.pause));
+        true
     }
 }
 

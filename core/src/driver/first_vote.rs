@@ -44,25 +44,42 @@ impl FirstVote {
 
     /// Returns `true` if the driver should now step [`Input::Campaign`](crate::Input::Campaign).
     pub fn poll(&mut self, raft: &Raft, now: Instant, is_reachable: impl Fn(NodeId) -> bool) -> bool {
-        self.finished |= raft.leader().is_some() || raft.term() > self.term;
-        let config = raft.config();
-        // Without check-quorum, a healthy leader would grant the pre-vote.
-        let harmless = config.pre_vote && config.check_quorum;
-        // A node with a lower priority leaves the election to the timeouts.
-        let eligible = !self.finished && harmless && config.priority == u8::MAX;
-        let reachable = |peer| peer == config.id || is_reachable(peer);
-        let turn = if eligible { turn(raft.membership(), config.group, config.id, reachable) } else { None };
-        let Some(turn) = turn else {
+        // Only the first election goes in turns. In later ones, a fixed order would let candidates with slow disks
+        // interrupt each other indefinitely (decision 22).
+        if raft.leader().is_some() || raft.term() > self.term {
+            self.finished = true;
+        }
+
+        let Some(turn) = self.own_turn(raft, is_reachable) else {
             self.deadline = None;
             return false;
         };
-        let due = *self.deadline.get_or_insert(now.plus(self.stagger.saturating_mul(turn))) <= now;
-        if due {
-            // Try again after every voter has had a turn, because the peers may not have been ready.
-            let voters = raft.membership().voters().len() as u64;
-            self.deadline = Some(now.plus(self.stagger.saturating_mul(voters)));
+
+        let campaign_at = *self.deadline.get_or_insert(now.plus(self.stagger.saturating_mul(turn)));
+        if now < campaign_at {
+            return false;
         }
-        due
+
+        // Try again after every voter has had a turn, because the peers may not have been ready.
+        let voters = raft.membership().voters().len() as u64;
+        self.deadline = Some(now.plus(self.stagger.saturating_mul(voters)));
+        true
+    }
+
+    /// Returns how many voters go before this node, or `None` if it must not campaign early.
+    fn own_turn(&self, raft: &Raft, is_reachable: impl Fn(NodeId) -> bool) -> Option<u64> {
+        let config = raft.config();
+
+        // Without check-quorum, a healthy leader would grant the pre-vote.
+        let is_harmless = config.pre_vote && config.check_quorum;
+        // A node with a lower priority leaves the election to the timeouts.
+        let has_top_priority = config.priority == u8::MAX;
+        if self.finished || !is_harmless || !has_top_priority {
+            return None;
+        }
+
+        let can_vote = |node| node == config.id || is_reachable(node);
+        turn(raft.membership(), config.group, config.id, can_vote)
     }
 }
 

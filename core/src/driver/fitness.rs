@@ -72,15 +72,29 @@ pub(super) struct Gauges {
     /// The times of recent writes, oldest first, or zeros.
     writes: [u64; SAMPLES],
     sampled_at: Instant,
-    /// A committed entry that has not been applied, and when that was first seen.
-    awaited: Option<(Index, Instant)>,
-    /// The longest recent wait of such an entry, and when it was last seen.
-    longest_wait: (u64, Instant),
+    awaited: Option<Awaited>,
+    /// The longest recent wait of a committed entry for the state machine, in µs.
+    longest_wait: u64,
+    /// When that wait was last seen.
+    longest_wait_at: Instant,
+}
+
+/// A committed entry that has not been applied.
+#[derive(Clone, Copy, Debug)]
+struct Awaited {
+    index: Index,
+    /// When a sample first saw it waiting.
+    since: Instant,
 }
 
 impl Gauges {
     /// Takes a sample. Times are forgotten after `memory` µs without a new one.
     pub(super) fn sample(&mut self, raft: &Raft, now: Instant, memory: u64) {
+        self.sample_store(now, memory);
+        self.sample_state_machine(raft, now, memory);
+    }
+
+    fn sample_store(&mut self, now: Instant, memory: u64) {
         if let Some(took) = self.last_write.take() {
             let [_, second, third, fourth] = self.writes;
             self.writes = [second, third, fourth, took];
@@ -88,17 +102,23 @@ impl Gauges {
         } else if now.since(self.sampled_at) > memory {
             self.writes = [0; SAMPLES];
         }
+    }
 
+    fn sample_state_machine(&mut self, raft: &Raft, now: Instant, memory: u64) {
+        // One entry is timed until it is applied. Then the newest committed entry takes its place.
         let applied = raft.applying.applied();
-        self.awaited.take_if(|(index, _)| *index <= applied);
-        if applied < raft.commit() {
-            self.awaited.get_or_insert((raft.commit(), now));
+        if self.awaited.is_some_and(|awaited| awaited.index <= applied) {
+            self.awaited = None;
+        }
+        if self.awaited.is_none() && applied < raft.commit() {
+            self.awaited = Some(Awaited { index: raft.commit(), since: now });
         }
 
         let wait = self.apply_delay(raft, now);
-        let (longest, seen_at) = self.longest_wait;
-        if wait >= longest || now.since(seen_at) > memory {
-            self.longest_wait = (wait, now);
+        let is_longest_expired = now.since(self.longest_wait_at) > memory;
+        if wait >= self.longest_wait || is_longest_expired {
+            self.longest_wait = wait;
+            self.longest_wait_at = now;
         }
     }
 
@@ -112,11 +132,14 @@ impl Gauges {
 
     /// A state machine that is slow has no delay just after each entry, which must not make it look fast.
     pub(super) fn longest_apply_delay(&self, raft: &Raft, now: Instant) -> u64 {
-        self.apply_delay(raft, now).max(self.longest_wait.0)
+        self.apply_delay(raft, now).max(self.longest_wait)
     }
 
+    /// Returns how long the awaited entry has been waiting, in µs, or 0 if it has been applied.
     pub(super) fn apply_delay(&self, raft: &Raft, now: Instant) -> u64 {
-        let waiting = self.awaited.filter(|(index, _)| *index > raft.applying.applied());
-        waiting.map_or(0, |(_, since)| now.since(since))
+        match self.awaited {
+            Some(awaited) if awaited.index > raft.applying.applied() => now.since(awaited.since),
+            Some(_) | None => 0,
+        }
     }
 }

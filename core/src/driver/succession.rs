@@ -49,7 +49,7 @@ const MAX_DOUBLINGS: u64 = 5;
 /// How often per term a preferred follower tells a leader that does not reply, such as one of an older release.
 const ANNOUNCEMENTS: u8 = 5;
 
-/// Why a member is better than the leader. The weightiest reason comes first.
+/// Why a member is better than the leader. The most important reason comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Advantage {
     /// The leader's store has stalled.
@@ -124,14 +124,35 @@ struct TermState {
     term: Term,
     /// When this node last asked for reports.
     asked_at: Option<Instant>,
-    /// On a leader, its commit index at the last two surveys.
-    commits: [Index; 2],
+    /// On a leader, its commit index at the last survey.
+    last_commit: Index,
+    /// On a leader, its commit index at the survey before that.
+    earlier_commit: Index,
     /// On a leader, when it noticed its stall.
     stalled_at: Option<Instant>,
-    /// On a leader, the member that has been better at each check since then.
-    favourite: Option<(NodeId, Instant)>,
+    /// On a leader, the best member at the last check.
+    favourite: Option<Favourite>,
     /// On a follower, how often it has announced its preference.
     announcements: u8,
+}
+
+/// A member that has been the best successor at each check since `since`.
+#[derive(Clone, Copy, Debug)]
+struct Favourite {
+    member: NodeId,
+    since: Instant,
+}
+
+/// Orders the members that are better than the leader. The greatest is the best, and earlier fields count first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    advantage: Reverse<Advantage>,
+    /// The match index, only after a stall, because the transfer must then be quick.
+    urgent_match_index: Option<Index>,
+    preference: Option<u32>,
+    /// Two equally good members must not take turns as the favourite, or neither would last.
+    is_favourite: bool,
+    match_index: Index,
 }
 
 impl Succession {
@@ -142,7 +163,9 @@ impl Succession {
     /// Skips a check, because leadership is moving already.
     pub(super) fn postpone(&mut self, raft: &Raft, now: Instant) {
         self.check_at = now.plus(micros(raft.config().heartbeat_interval));
-        self.is_active &= !raft.is_stopped();
+        if raft.is_stopped() {
+            self.is_active = false;
+        }
     }
 
     /// Takes the report of a member, and answers it.
@@ -157,8 +180,10 @@ impl Succession {
         if from == raft.id() || !raft.membership().contains(from) {
             return;
         }
+
         self.follow_term(raft);
         self.reports.retain(|member, _| raft.membership().contains(*member));
+
         let round_trip = self.term.asked_at.map_or(0, |asked| now.since(asked));
         self.reports.insert(from, Received { report, at: now, round_trip });
         self.raise_backoff(own, report.backoff);
@@ -166,19 +191,24 @@ impl Succession {
         // A leader judges the report at once.
         self.check_at = now;
 
-        let is_leaders = raft.leader() == Some(from);
-        if is_leaders {
+        // The leader has replied or asked, so it needs no further announcement of this node's preference.
+        let is_from_leader = raft.leader() == Some(from);
+        if is_from_leader {
             self.term.announcements = ANNOUNCEMENTS;
         }
+
         if !report.needs_reply {
             return;
         }
         send(from, self.report(own, false));
 
-        // Their replies show whom this node reaches, by the next survey.
-        if is_leaders {
-            let others = reachable_members(own).into_iter().filter(|member| *member != from);
-            others.for_each(|member| send(member, self.report(own, true)));
+        // Ask the other members too. By the leader's next survey, their replies show whom this node reaches.
+        if is_from_leader {
+            for member in reachable_members(own) {
+                if member != from {
+                    send(member, self.report(own, true));
+                }
+            }
         }
     }
 
@@ -192,6 +222,7 @@ impl Succession {
         if now < self.check_at {
             return None;
         }
+
         self.check_at = now.plus(micros(raft.config().heartbeat_interval));
         self.gauges.sample(raft, now, timeouts(raft, WRITE_MEMORY));
         self.follow_term(raft);
@@ -201,31 +232,42 @@ impl Succession {
             return None;
         }
 
+        // A leader asks only if it has a reason, so a healthy cluster sends no reports (decision 54).
         self.is_active = self.has_doubts(own);
         if !self.is_active {
             self.term = TermState { term: self.term.term, ..TermState::default() };
             return None;
         }
+
         self.survey(own, &mut send);
         let chosen = self.choose(own)?;
 
         // The successor must know of this handover before it considers one of its own.
         let remaining = self.backoff_until.since(now);
         self.raise_backoff(own, remaining.saturating_add(timeouts(raft, BACKOFF_STEP)));
-        reachable_members(own).into_iter().for_each(|member| send(member, self.report(own, false)));
+        for member in reachable_members(own) {
+            send(member, self.report(own, false));
+        }
+
         self.term.favourite = None;
         self.term.stalled_at = None;
         Some(chosen)
     }
 
     /// Returns what has stalled on this node, whatever its role is.
-    pub(super) fn stall(&self, Own { raft, now, disk, .. }: Own<'_>) -> Option<Stall> {
-        let apply_delay = self.gauges.apply_delay(raft, now);
-        let is_stuck = apply_delay >= timeouts(raft, APPLY_STALL);
+    pub(super) fn stall(&self, own: Own<'_>) -> Option<Stall> {
+        let Own { raft, now, disk, .. } = own;
 
-        // The state machine also waits for the store.
-        let store = disk.stalled_for(now).map(|time| Stall::Store(Duration::from_micros(time)));
-        store.or(is_stuck.then_some(Stall::StateMachine(Duration::from_micros(apply_delay))))
+        // The store comes first, because the state machine also waits for it.
+        if let Some(waited) = disk.stalled_for(now) {
+            return Some(Stall::Store(Duration::from_micros(waited)));
+        }
+
+        let apply_delay = self.gauges.apply_delay(raft, now);
+        if apply_delay >= timeouts(raft, APPLY_STALL) {
+            return Some(Stall::StateMachine(Duration::from_micros(apply_delay)));
+        }
+        None
     }
 
     /// Returns whether the state machine is quick enough for this node to seek leadership.
@@ -241,45 +283,46 @@ impl Succession {
         }
     }
 
-    fn raise_backoff(&mut self, Own { raft, now, .. }: Own<'_>, backoff: u64) {
+    /// Makes the backoff last for at least `backoff` µs from now, up to its limit.
+    fn raise_backoff(&mut self, own: Own<'_>, backoff: u64) {
+        let Own { raft, now, .. } = own;
         let longest = timeouts(raft, BACKOFF_STEP.saturating_mul(MAX_DOUBLINGS));
         self.backoff_until = self.backoff_until.max(now.plus(backoff.min(longest)));
     }
 
+    /// Returns the last report of `member`, if it still counts.
     fn recent(&self, raft: &Raft, now: Instant, member: NodeId) -> Option<&Received> {
         self.reports.get(&member).filter(|received| now.since(received.at) < timeouts(raft, REPORT_LIFETIME))
     }
 
-    fn report(&self, Own { raft, now, disk, .. }: Own<'_>, needs_reply: bool) -> Report {
+    /// Returns this node's own report.
+    fn report(&self, own: Own<'_>, needs_reply: bool) -> Report {
+        let Own { raft, now, disk, .. } = own;
+
         // A member whose store hangs may answer reports and no heartbeats. A leader must count it as the others do.
         let reported =
             self.reports.keys().copied().filter(|member| self.recent(raft, now, *member).is_some());
         let answering = raft.progress().filter(|peer| answers(raft, now, peer)).map(|peer| peer.id);
         let reached: BTreeSet<NodeId> = reported.chain(answering).collect();
-        let count = |voters: bool| {
-            let members = reached.iter().filter(|member| raft.membership().is_voter(**member) == voters);
-            u32::try_from(members.count()).unwrap_or(u32::MAX)
-        };
+
+        let voters = reached.iter().filter(|member| raft.membership().is_voter(**member)).count();
+        let learners = reached.len().saturating_sub(voters);
 
         Report {
             needs_reply,
             slowest_write: self.gauges.slowest_write().max(disk.waited(now)),
             apply_delay: self.gauges.longest_apply_delay(raft, now),
-            voters_reached: count(true),
-            learners_reached: count(false),
+            voters_reached: u32::try_from(voters).unwrap_or(u32::MAX),
+            learners_reached: u32::try_from(learners).unwrap_or(u32::MAX),
             preference: self.preference.into(),
             declines: self.declines,
             backoff: self.backoff_until.since(now),
         }
     }
 
-    /// Returns whether an election timeout has passed since this node last asked for reports, and notes that it does now.
-    fn take_turn(&mut self, Own { raft, now, .. }: Own<'_>) -> bool {
-        let is_due = self.term.asked_at.is_none_or(|at| now.since(at) >= timeouts(raft, 1));
-        if is_due {
-            self.term.asked_at = Some(now);
-        }
-        is_due
+    /// Returns whether this node may ask for reports, which it does at most once per election timeout.
+    fn may_ask(&self, own: Own<'_>) -> bool {
+        self.term.asked_at.is_none_or(|at| own.now.since(at) >= timeouts(own.raft, 1))
     }
 
     // ---- on a follower ----
@@ -287,12 +330,14 @@ impl Succession {
     /// Tells a new leader that this voter has a preference.
     fn announce(&mut self, own: Own<'_>, mut send: impl FnMut(NodeId, Report)) {
         let is_preferred = self.preference > 0 && own.raft.membership().is_voter(own.raft.id());
-        let leader = own.raft.leader().filter(|_| is_preferred && self.term.announcements < ANNOUNCEMENTS);
-
+        let must_announce = is_preferred && self.term.announcements < ANNOUNCEMENTS;
+        let leader = own.raft.leader().filter(|_| must_announce);
         self.is_active = leader.is_some();
+
         if let Some(leader) = leader
-            && self.take_turn(own)
+            && self.may_ask(own)
         {
+            self.term.asked_at = Some(own.now);
             self.term.announcements = self.term.announcements.saturating_add(1);
             send(leader, self.report(own, true));
         }
@@ -303,6 +348,7 @@ impl Succession {
     /// Returns whether another member may be better.
     fn has_doubts(&self, own: Own<'_>) -> bool {
         let Own { raft, now, .. } = own;
+
         let has_rival = self.reports.iter().any(|(member, Received { report, .. })| {
             let is_available = raft.membership().is_voter(*member) && !own.unreachable.contains(member);
             is_available && report.preference > self.preference.into()
@@ -313,102 +359,144 @@ impl Succession {
         let misses_member = is_awake && raft.progress().any(|peer| !answers(raft, now, &peer));
 
         let is_slow = self.gauges.fastest_write() > FAST_WRITE || self.stall(own).is_some();
-        raft.membership().voters().len() > 1 && (has_rival || misses_member || is_slow)
+
+        let has_reason = has_rival || misses_member || is_slow;
+        let has_other_voters = raft.membership().voters().len() > 1;
+        has_reason && has_other_voters
     }
 
+    /// Asks the members for their reports: once per election timeout, and at once when this node stalls.
     fn survey(&mut self, own: Own<'_>, mut send: impl FnMut(NodeId, Report)) {
-        // Earlier reports do not tell whether the others have stalled too.
         let is_stalled = self.stall(own).is_some();
-        if is_stalled != self.term.stalled_at.is_some() {
-            self.term.stalled_at = is_stalled.then_some(own.now);
-            self.term.asked_at.take_if(|_| is_stalled);
+        if !is_stalled {
+            self.term.stalled_at = None;
+        } else if self.term.stalled_at.is_none() {
+            // Earlier reports do not tell whether the others have stalled too.
+            self.term.stalled_at = Some(own.now);
+            self.term.asked_at = None;
         }
 
-        if self.take_turn(own) {
-            self.term.commits = [self.term.commits[1], own.raft.commit()];
-            reachable_members(own).into_iter().for_each(|member| send(member, self.report(own, true)));
+        if !self.may_ask(own) {
+            return;
+        }
+
+        self.term.asked_at = Some(own.now);
+        self.term.earlier_commit = self.term.last_commit;
+        self.term.last_commit = own.raft.commit();
+        for member in reachable_members(own) {
+            send(member, self.report(own, true));
         }
     }
 
     /// Returns the best member, once it has been better than this node for long enough.
     fn choose(&mut self, own: Own<'_>) -> Option<(NodeId, Advantage)> {
         let Own { raft, now, .. } = own;
-        let is_candidate = |peer: &PeerStatus| {
-            // A quiescent leader hears only reports.
-            let is_there = answers(raft, now, peer) || raft.deadline().is_none();
-            is_there && raft.membership().voters().contains(&peer.id) && !own.unreachable.contains(&peer.id)
+        let Some((member, advantage)) = self.best_member(own) else {
+            self.term.favourite = None;
+            return None;
         };
-        let better =
-            raft.progress().filter(is_candidate).filter_map(|peer| Some((peer, self.compare(own, &peer)?)));
 
-        // Two equally good members must not take turns as the favourite, or neither would last.
-        let favourite = self.term.favourite.map(|(member, _)| member);
-        let best = better.max_by_key(|(peer, advantage)| {
-            let preference = self.reports.get(&peer.id).map(|it| it.report.preference);
+        // The wait starts again whenever another member becomes the best.
+        let since = match self.term.favourite {
+            Some(favourite) if favourite.member == member => favourite.since,
+            Some(_) | None => now,
+        };
+        self.term.favourite = Some(Favourite { member, since });
 
-            // After a stall, the transfer must be quick.
-            let urgent = (advantage.wait() == 0).then_some(peer.match_index);
-            (Reverse(*advantage), urgent, preference, Some(peer.id) == favourite, peer.match_index)
-        });
-
-        self.term.favourite.take_if(|(member, _)| best.is_none_or(|(peer, _)| peer.id != *member));
-        let (peer, advantage) = best?;
-        let (_, since) = *self.term.favourite.get_or_insert((peer.id, now));
-
+        // Each recent handover doubles the wait.
         let doublings = self.backoff_until.since(now).div_ceil(timeouts(raft, BACKOFF_STEP).max(1));
         let factor = 2_u64.saturating_pow(u32::try_from(doublings).unwrap_or(u32::MAX));
         let wait = timeouts(raft, advantage.wait()).saturating_mul(factor);
-        (now.since(since) >= wait).then_some((peer.id, advantage))
+
+        let has_lasted = now.since(since) >= wait;
+        has_lasted.then_some((member, advantage))
+    }
+
+    /// Returns the best of the voters that are clearly better than this node right now.
+    fn best_member(&self, own: Own<'_>) -> Option<(NodeId, Advantage)> {
+        let candidates = own.raft.progress().filter(|peer| is_candidate(own, peer));
+        let better = candidates.filter_map(|peer| Some((peer, self.compare(own, &peer)?)));
+
+        let (peer, advantage) = better.max_by_key(|(peer, advantage)| self.rank(peer, *advantage))?;
+        Some((peer.id, advantage))
+    }
+
+    fn rank(&self, peer: &PeerStatus, advantage: Advantage) -> Rank {
+        let is_urgent = advantage.wait() == 0;
+        Rank {
+            advantage: Reverse(advantage),
+            urgent_match_index: is_urgent.then_some(peer.match_index),
+            preference: self.reports.get(&peer.id).map(|received| received.report.preference),
+            is_favourite: self.term.favourite.is_some_and(|favourite| favourite.member == peer.id),
+            match_index: peer.match_index,
+        }
     }
 
     /// Returns in what respect `peer` is clearly better than this node, if it is no worse in one that matters more.
     fn compare(&self, own: Own<'_>, peer: &PeerStatus) -> Option<Advantage> {
         let Own { raft, now, disk, .. } = own;
-        let stall = self.stall(own);
+
+        // A report from before this node's stall does not tell whether the peer has stalled too.
         let recent = self.recent(raft, now, peer.id);
         let recent = recent.filter(|received| self.term.stalled_at.is_none_or(|since| received.at >= since));
-
-        // A member of an older release sends no report. Its store works if it has an entry that this one lacks.
         let Some(&Received { report: theirs, at, round_trip }) = recent else {
-            let is_overdue = self.term.stalled_at.is_some_and(|since| now.since(since) >= timeouts(raft, 1));
-            let has_more = matches!(stall, Some(Stall::Store(_))) && peer.match_index > raft.durable();
-            return (is_overdue && has_more && !self.reports.contains_key(&peer.id))
-                .then_some(Advantage::StoreWorks);
+            return self.compare_without_report(own, peer);
         };
 
         // A transfer refuses commands until its target has the whole log.
-        let has_log = peer.mode == Mode::Replicate && peer.match_index >= self.term.commits[0];
-        if theirs.declines || !has_log || theirs.apply_delay >= timeouts(raft, 1) {
+        let has_log = peer.mode == Mode::Replicate && peer.match_index >= self.term.earlier_commit;
+        let applies_in_time = theirs.apply_delay < timeouts(raft, 1);
+        let could_lead = !theirs.declines && has_log && applies_in_time;
+        if !could_lead {
             return None;
         }
 
-        let is_twice_as_fast = |ours: u64, theirs: u64| theirs.saturating_mul(2) < ours;
-        match stall {
+        // First criterion: a store and a state machine that work.
+        match self.stall(own) {
             Some(Stall::Store(_)) => {
                 // Their write may have hung too, ever since their report.
                 let waited = disk.waited(now).saturating_sub(now.since(at));
-                return is_twice_as_fast(waited, theirs.slowest_write).then_some(Advantage::StoreWorks);
+                return is_twice_as_fast(theirs.slowest_write, waited).then_some(Advantage::StoreWorks);
             }
+            // Their store has stalled, which outweighs every criterion below.
             _ if disk.is_stall(theirs.slowest_write) => return None,
             Some(Stall::StateMachine(_)) => return Some(Advantage::StateMachineWorks),
             None => {}
         }
 
+        // Second: how many members it reaches.
         let ours = self.report(own, false);
         if theirs.reach() != ours.reach() {
             return (theirs.reach() > ours.reach()).then_some(Advantage::Reach);
         }
 
-        // A distant member would lose more on the network than it gains on its disk.
-        let fastest = self.gauges.fastest_write();
-        if fastest > FAST_WRITE && is_twice_as_fast(fastest, theirs.slowest_write.saturating_add(round_trip))
-        {
+        // Third: the speed of its store. The round trip counts, because a distant member would lose more on the network
+        // than it gains on its disk.
+        let our_write = self.gauges.fastest_write();
+        let their_write = theirs.slowest_write.saturating_add(round_trip);
+        if our_write > FAST_WRITE && is_twice_as_fast(their_write, our_write) {
             return Some(Advantage::Speed);
         }
 
+        // Last: its preference, if its store is fast or takes at most half as long again as this one.
         let tolerated = FAST_WRITE.max(ours.slowest_write.saturating_add(ours.slowest_write / 2));
-        (theirs.preference > ours.preference && theirs.slowest_write <= tolerated)
-            .then_some(Advantage::Preference)
+        let is_about_as_fast = theirs.slowest_write <= tolerated;
+        let is_preferred = theirs.preference > ours.preference;
+        (is_preferred && is_about_as_fast).then_some(Advantage::Preference)
+    }
+
+    /// Judges a peer that has no usable report. A member of an older release never sends one.
+    fn compare_without_report(&self, own: Own<'_>, peer: &PeerStatus) -> Option<Advantage> {
+        let Own { raft, now, .. } = own;
+
+        let is_overdue = self.term.stalled_at.is_some_and(|since| now.since(since) >= timeouts(raft, 1));
+        let sends_no_reports = is_overdue && !self.reports.contains_key(&peer.id);
+
+        // Its store works if it has an entry that this node's stalled store lacks.
+        let is_store_stalled = matches!(self.stall(own), Some(Stall::Store(_)));
+        let has_stored_more = peer.match_index > raft.durable();
+
+        (sends_no_reports && is_store_stalled && has_stored_more).then_some(Advantage::StoreWorks)
     }
 }
 
@@ -417,11 +505,29 @@ fn timeouts(raft: &Raft, count: u64) -> u64 {
     micros(raft.config().election_timeout).saturating_mul(count)
 }
 
+/// Compares the times of two writes.
+const fn is_twice_as_fast(theirs: u64, ours: u64) -> bool {
+    theirs.saturating_mul(2) < ours
+}
+
+/// Returns whether `peer` is a voter that the leader could hand over to.
+fn is_candidate(own: Own<'_>, peer: &PeerStatus) -> bool {
+    let Own { raft, now, unreachable, .. } = own;
+
+    // A quiescent leader hears only reports.
+    let is_quiescent = raft.deadline().is_none();
+    let is_responsive = answers(raft, now, peer) || is_quiescent;
+    let is_voter = raft.membership().voters().contains(&peer.id);
+    is_responsive && is_voter && !unreachable.contains(&peer.id)
+}
+
+/// Returns whether the leader has heard from `peer` within an election timeout.
 fn answers(raft: &Raft, now: Instant, peer: &PeerStatus) -> bool {
     now.since(peer.heard) < timeouts(raft, 1)
 }
 
-fn reachable_members(Own { raft, unreachable, .. }: Own<'_>) -> Vec<NodeId> {
+fn reachable_members(own: Own<'_>) -> Vec<NodeId> {
+    let Own { raft, unreachable, .. } = own;
     let members = raft.membership().members().into_iter();
     members.filter(|member| *member != raft.id() && !unreachable.contains(member)).collect()
 }

@@ -13,13 +13,19 @@ pub(super) fn turn(
     me: NodeId,
     reachable: impl Fn(NodeId) -> bool,
 ) -> Option<u64> {
-    if vote_outcome(membership, |id| reachable(id).then_some(true)) != VoteOutcome::Won {
+    // A campaign can succeed only if the votes of all reachable nodes would win it.
+    let best_outcome = vote_outcome(membership, |id| reachable(id).then_some(true));
+    if best_outcome != VoteOutcome::Won {
         return None;
     }
+
+    // Rotate the voters by the group's id.
     let voters = membership.voters();
-    let first = usize::try_from(group.0.checked_rem(voters.len() as u64)?).ok()?;
-    let (before, from) = voters.split_at_checked(first)?;
-    let position = from.iter().chain(before).filter(|id| reachable(**id)).position(|id| *id == me)?;
+    let rotation = group.0.checked_rem(voters.len() as u64)?;
+    let (head, tail) = voters.split_at_checked(usize::try_from(rotation).ok()?)?;
+    let order = tail.iter().chain(head);
+
+    let position = order.filter(|id| reachable(**id)).position(|id| *id == me)?;
     Some(position as u64)
 }
 
