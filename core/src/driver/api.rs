@@ -132,17 +132,19 @@ impl<C: Core> Driver<C> {
         let mut recovered = store.recover(group).map_err(Error::store)?;
         let snapshot = open_local(&store.snapshots(), group, &recovered)?;
         let snapshot_bytes = snapshot.as_ref().map_or(0, |reader| reader.info().bytes);
+
         let applier =
             Applier::start(machine, options.run, &recovered, snapshot).map_err(Error::StateMachine)?;
         recovered.applied = applier.applied();
+
         let core = start_core(options.config.clone(), recovered.clone()).map_err(Error::at_start)?;
 
         // This comes last, so that starts that keep failing do not push the real runs out of the history.
         begin_run(&mut history, id, options.run, &recovered);
         store.set_metadata(&history.to_bytes()).map_err(Error::store)?;
 
-        let start =
-            Start { recovered: &recovered, history, commit_hint: store.commit_hint(group), snapshot_bytes };
+        let commit_hint = store.commit_hint(group);
+        let start = Start { recovered: &recovered, history, commit_hint, snapshot_bytes };
         let rules = NodeRules::new(options, core.raft(), start);
         Ok((Self { core, rules }, applier))
     }
@@ -181,7 +183,9 @@ impl<C: Core> Driver<C> {
 /// Loads the history, and checks that the store suits the options.
 fn load_history(options: &Options, store: &impl Store) -> Result<History, Error> {
     let Config { id, group, .. } = options.config;
-    if !store.groups().map_err(Error::store)?.contains(&group) {
+
+    let groups = store.groups().map_err(Error::store)?;
+    if !groups.contains(&group) {
         let why = format!("the store has no group {group}; create that once, with the cluster's voters");
         return Err(Error::Options(why));
     }
@@ -190,17 +194,20 @@ fn load_history(options: &Options, store: &impl Store) -> Result<History, Error>
         Ok(why) => Error::Mismatch(*why),
         Err(error) => Error::Store(error),
     })?;
-    let history = history.ok_or_else(|| {
+    let Some(history) = history else {
         let why = "it keeps no metadata, so a wiped node could not be detected; implement `Store::metadata` and \
                    `Store::set_metadata`";
-        Error::Store(why.into())
-    })?;
+        return Err(Error::Store(why.into()));
+    };
 
-    if ![0, id.0].contains(&history.owner) {
+    let is_owner_known = history.owner != 0;
+    if is_owner_known && history.owner != id.0 {
         let why =
             format!("the store belongs to node {}, but `config.id` is {id}; correct either", history.owner);
         return Err(Error::Options(why));
     }
+
+    // A run id that repeats would hide a loss of state from the peers.
     if history.has_run(options.run) {
         return Err(Error::Options(NOT_RANDOM.into()));
     }

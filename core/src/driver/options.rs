@@ -46,19 +46,31 @@ impl Options {
     }
 
     pub(super) fn validate(&self) -> Result<(), Error> {
-        let check =
-            |is_valid: bool, why: &str| if is_valid { Ok(()) } else { Err(Error::Options(why.into())) };
+        let invalid = |why: &str| Err(Error::Options(why.into()));
 
         self.config.validate().map_err(|error| Error::Options(format!("{error}")))?;
-        check(self.cluster.len() <= MAX_CLUSTER_NAME, "the cluster's name is longer than 256 bytes")?;
+
+        if self.cluster.len() > MAX_CLUSTER_NAME {
+            return invalid("the cluster's name is longer than 256 bytes");
+        }
+
         // A sleeping follower relies on its transport to notice a leader whose host has died.
-        check(self.config.quiesce_after.is_zero(), "a `Driver` does not quiesce; set quiesce_after to zero")?;
-        check(
-            self.disk_stall_timeout.is_none_or(|timeout| timeout >= self.config.heartbeat_interval),
-            "disk_stall_timeout is shorter than heartbeat_interval, at which it is checked; raise it or leave it `None`",
-        )?;
+        if !self.config.quiesce_after.is_zero() {
+            return invalid("a `Driver` does not quiesce; set quiesce_after to zero");
+        }
+
+        if self.disk_stall_timeout.is_some_and(|timeout| timeout < self.config.heartbeat_interval) {
+            return invalid(
+                "disk_stall_timeout is shorter than heartbeat_interval, at which it is checked; raise it or leave it `None`",
+            );
+        }
+
         // A counter or a constant would repeat after a wipe, and hide it.
-        check(self.run > u64::from(u32::MAX), NOT_RANDOM)
+        let looks_random = self.run > u64::from(u32::MAX);
+        if !looks_random {
+            return invalid(NOT_RANDOM);
+        }
+        Ok(())
     }
 }
 

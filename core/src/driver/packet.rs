@@ -67,7 +67,10 @@ pub(super) enum Control {
 /// Returns whether `packet` introduces its sender's run.
 #[must_use]
 pub fn is_greeting(packet: &Packet) -> bool {
-    matches!(&packet.payload, Payload::Control(control) if matches!(**control, Control::Greeting(_)))
+    match &packet.payload {
+        Payload::Control(control) => matches!(**control, Control::Greeting(_)),
+        Payload::Message(_) => false,
+    }
 }
 
 /// Introduces a run to a peer.
@@ -79,7 +82,7 @@ pub(super) struct Greeting {
     pub(super) group: u64,
     #[prost(uint64, tag = "3")]
     pub(super) to: u64,
-    /// The sender needs a greeting in return, because its link is down or it has a new checkpoint.
+    /// The sender needs a greeting in return, because its link is down or it has a new run position.
     #[prost(bool, tag = "4")]
     pub(super) needs_reply: bool,
     /// What is durable of the sender's history.
@@ -118,15 +121,20 @@ impl Packet {
 
     /// Appends the encoding to `out`. It does not include its own length.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let kind = if matches!(self.payload, Payload::Message(_)) { MESSAGE } else { CONTROL };
+        let kind = match self.payload {
+            Payload::Message(_) => MESSAGE,
+            Payload::Control(_) => CONTROL,
+        };
         out.extend_from_slice(&[VERSION, kind]);
         let numbers = [self.from.0, self.link.0];
         out.extend_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
 
         match &self.payload {
             Payload::Message(message) => wire::encode(message).write_to(out),
-            // A `Vec` grows as needed, so encoding cannot fail.
-            Payload::Control(control) => drop(ControlRecord::of(control).encode(out)),
+            Payload::Control(control) => {
+                // A `Vec` grows as needed, so encoding cannot fail.
+                let _infallible = ControlRecord::of(control).encode(out);
+            }
         }
     }
 
@@ -139,21 +147,27 @@ impl Packet {
         if len > Self::MAX_BYTES {
             return Err(DecodeError::TooLong { len });
         }
-        if let Some(&found) = bytes.first().filter(|found| **found != VERSION) {
+        if let Some(&found) = bytes.first()
+            && found != VERSION
+        {
             return Err(DecodeError::Version { found });
         }
 
         let truncated = DecodeError::Truncated { len, wanted: HEADER_BYTES };
-        let ([_, kind, numbers @ ..], body) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(truncated)?;
+        let (header, body) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(truncated)?;
+        let [_version, kind, numbers @ ..] = header;
+
+        // The header is complete, so neither read can fail.
         let mut numbers = numbers.as_slice();
-        let [from, link] = [(); 2].map(|()| numbers.try_get_u64_le().unwrap_or_default());
+        let from = NodeId(numbers.try_get_u64_le().unwrap_or_default());
+        let link = LinkId(numbers.try_get_u64_le().unwrap_or_default());
 
         let payload = match *kind {
             MESSAGE => Payload::Message(decode_message(body)?),
             CONTROL => Payload::Control(Box::new(ControlRecord::read(body)?)),
             _ => return Err(DecodeError::Header("unknown packet kind")),
         };
-        Ok(Self { from: NodeId(from), link: LinkId(link), payload })
+        Ok(Self { from, link, payload })
     }
 
     /// Returns the Raft message that this packet carries.
@@ -176,6 +190,7 @@ impl Packet {
 
 fn decode_message(frame: &[u8]) -> Result<Message, DecodeError> {
     let message = wire::decode(frame)?;
+
     // The core would install a snapshot that the store does not have.
     if matches!(message.body, Body::InstallSnapshot { .. }) {
         return Err(DecodeError::Header("a snapshot without its data"));
@@ -245,16 +260,19 @@ impl ControlRecord {
 
     fn read(bytes: &[u8]) -> Result<Control, DecodeError> {
         let record = Self::decode(bytes).map_err(|_| DecodeError::Header("not a protobuf message"))?;
-        match record.kind.ok_or(DecodeError::Header("unknown packet kind"))? {
+        let kind = record.kind.ok_or(DecodeError::Header("unknown packet kind"))?;
+
+        match kind {
             Kind::Greeting(greeting) if greeting.cluster.len() > MAX_CLUSTER_NAME => {
                 Err(DecodeError::Header("the cluster's name is too long"))
             }
             Kind::Greeting(greeting) => Ok(Control::Greeting(greeting)),
             Kind::Chunk(ChunkRecord { message, bytes, checksum, offset, data }) => {
-                let Message { term, body: Body::InstallSnapshot { snapshot } } = wire::decode(&message)?
-                else {
+                let Message { term, body } = wire::decode(&message)?;
+                let Body::InstallSnapshot { snapshot } = body else {
                     return Err(DecodeError::Header("a chunk that names no snapshot"));
                 };
+
                 let info = SnapshotInfo { snapshot: *snapshot, bytes, checksum };
                 Ok(Control::Chunk(Chunk { term, info, offset, data }))
             }

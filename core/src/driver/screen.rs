@@ -19,9 +19,12 @@ impl Screen {
     /// Starts from what the store has recovered, and from its [commit hint](crate::Store::commit_hint).
     #[must_use]
     pub fn new(node: NodeId, recovered: &Recovered, commit_hint: Index) -> Self {
+        // Whatever was applied or is in a snapshot has committed, even if the stored hint is older.
         let snapshot = recovered.snapshot.as_ref().map_or(recovered.base, |snapshot| snapshot.last);
+        let committed = commit_hint.max(recovered.applied).max(snapshot.index);
+
         Self {
-            commit_hint: CommitHint::new(commit_hint.max(recovered.applied).max(snapshot.index)),
+            commit_hint: CommitHint::new(committed),
             vote_gate: VoteGate::unless_member(node, recovered),
             regressions: Regressions::default(),
         }
@@ -52,25 +55,34 @@ impl Screen {
             }
             Some(Loss::Leader { .. }) => return Err(StateMismatch::IncompleteLeader { node, leader: from }),
         }
+
         self.regressions.observe(raft, from, &message, now);
-        self.vote_gate.take_if(|_| raft.membership().contains(node));
-        Ok(match &mut self.vote_gate {
-            Some(gate) => gate.filter(raft.membership(), from, message, send),
-            None => Some((from, message)),
-        })
+
+        // Once a leader has made this node a member, it may judge candidates by its own log.
+        if self.vote_gate.is_some() && raft.membership().contains(node) {
+            self.vote_gate = None;
+        }
+
+        match &mut self.vote_gate {
+            Some(gate) => Ok(gate.filter(raft.membership(), from, message, send)),
+            None => Ok(Some((from, message))),
+        }
     }
 
     /// Returns whether [`Screen::filter`] would certainly just pass `message` on. This covers a healthy cluster's traffic.
     #[inline(always)]
     #[expect(clippy::wildcard_enum_match_arm, reason = "any other message takes the full check")]
     pub(super) fn is_routine(&self, raft: &Raft, message: &Message) -> bool {
-        let is_routine = self.vote_gate.is_none()
-            && match message.body {
-                Body::Append { prev, .. } => prev == raft.last(),
-                Body::Commit { commit } | Body::Heartbeat { commit, .. } => commit <= raft.last().index,
-                Body::Appended { .. } | Body::HeartbeatReply { .. } => self.regressions.is_empty(),
-                _ => false,
-            };
+        if self.vote_gate.is_some() {
+            return false;
+        }
+
+        let is_routine = match message.body {
+            Body::Append { prev, .. } => prev == raft.last(),
+            Body::Commit { commit } | Body::Heartbeat { commit, .. } => commit <= raft.last().index,
+            Body::Appended { .. } | Body::HeartbeatReply { .. } => self.regressions.is_empty(),
+            _ => false,
+        };
         debug_assert!(!is_routine || raft.detect_loss(message, self.commit_hint.index()).is_none());
         is_routine
     }
@@ -81,7 +93,12 @@ impl Screen {
     /// was learned. Otherwise, after a crash, a deposed leader could pass for one that lost entries.
     #[inline]
     pub fn advance(&mut self, raft: &Raft, now: Instant) -> bool {
-        !raft.is_stopped() && self.commit_hint.advance(raft.commit().min(raft.durable()), now)
+        if raft.is_stopped() {
+            return false;
+        }
+
+        let durably_committed = raft.commit().min(raft.durable());
+        self.commit_hint.advance(durably_committed, now)
     }
 
     /// Takes the commit hint if the store does not have it yet.
@@ -100,7 +117,8 @@ impl Screen {
     /// follower stops by itself, so this only informs the operator.
     pub fn take_regression(&mut self, raft: &Raft, now: Instant) -> Option<(StateMismatch, NodeId, Index)> {
         let (peer, missing) = self.regressions.take_due(now)?;
-        Some((StateMismatch::Lost { node: peer, witness: raft.id() }, peer, missing))
+        let why = StateMismatch::Lost { node: peer, witness: raft.id() };
+        Some((why, peer, missing))
     }
 
     /// Lets a joining node vote on its own judgement. For the simulator, which knows that no state was lost.

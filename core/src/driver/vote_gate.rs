@@ -10,7 +10,7 @@
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
-use crate::{Body, Membership, Message, NodeId, Recovered, RequestId};
+use crate::{Body, LogId, Membership, Message, NodeId, Recovered, RequestId};
 
 /// How many candidates are tracked at a time.
 const MAX_CANDIDATES: usize = 64;
@@ -23,9 +23,11 @@ pub(super) struct VoteGate {
     polls: BTreeMap<NodeId, Poll>,
 }
 
+/// The voters' judgement of one candidate's log.
 #[derive(Debug)]
 struct Poll {
     id: RequestId,
+    /// The candidate's request, until it is released to the core.
     request: Option<Message>,
     supporters: BTreeSet<NodeId>,
 }
@@ -34,10 +36,14 @@ impl VoteGate {
     /// Returns a gate unless the log lists `node` as a member at some point. A node whose removal is not
     /// committed has a valid log, and its vote may be needed.
     pub(super) fn unless_member(node: NodeId, recovered: &Recovered) -> Option<Self> {
-        let mut later = recovered.memberships.iter();
-        let member = recovered.base_membership.contains(node) || later.any(|(_, found)| found.contains(node));
+        let is_in_base = recovered.base_membership.contains(node);
+        let is_in_log = recovered.memberships.iter().any(|(_, membership)| membership.contains(node));
+        if is_in_base || is_in_log {
+            return None;
+        }
+
         let last_id = RequestId { incarnation: recovered.incarnation, number: u64::MAX };
-        (!member).then(|| Self { last_id, polls: BTreeMap::new() })
+        Some(Self { last_id, polls: BTreeMap::new() })
     }
 
     /// Filters a message for a node that is not in `membership`. Returns the message for the core, if any: the
@@ -48,37 +54,79 @@ impl VoteGate {
         membership: &Membership,
         from: NodeId,
         message: Message,
-        mut send: impl FnMut(NodeId, Message),
+        send: impl FnMut(NodeId, Message),
     ) -> Option<(NodeId, Message)> {
-        let (candidate, poll) = match message.body {
+        match message.body {
             // Another gated node is asking for this node's judgement, which is worth as little as its own.
-            Body::PreVote { id, .. } if id.number > u64::MAX / 2 => return None,
+            Body::PreVote { id, .. } if is_from_gate(id) => None,
             Body::PreVote { last, .. } | Body::Vote { last, .. } => {
-                self.last_id.number = self.last_id.number.saturating_sub(1);
-                let id = self.last_id;
-                // Other candidates are voters too, even if this node's membership is too old to list them.
-                let voters: BTreeSet<_> = membership.voters().iter().chain(self.polls.keys()).collect();
-                for &voter in voters.into_iter().filter(|voter| **voter != from) {
-                    send(voter, Message { term: message.term, body: Body::PreVote { id, last } });
-                }
-                if self.polls.len() >= MAX_CANDIDATES {
-                    self.polls.pop_first();
-                }
-                self.polls.insert(from, Poll { id, request: Some(message), supporters: BTreeSet::new() });
-                (from, self.polls.get_mut(&from)?)
+                self.start_poll(membership, from, message, last, send);
+                // A candidate supports itself.
+                self.add_supporter(membership, from, from)
             }
-            Body::PreVoteReply { id, granted } => match self.polls.iter_mut().find(|(_, poll)| poll.id == id)
-            {
-                Some((candidate, poll)) if granted => (*candidate, poll),
-                Some(_) => return None,
-                None => return Some((from, message)),
-            },
-            _ => return Some((from, message)),
-        };
-        poll.supporters.insert(from);
+            Body::PreVoteReply { id, granted } => {
+                let Some((&candidate, _)) = self.polls.iter().find(|(_, poll)| poll.id == id) else {
+                    return Some((from, message));
+                };
+                if !granted {
+                    return None;
+                }
+                self.add_supporter(membership, candidate, from)
+            }
+            _ => Some((from, message)),
+        }
+    }
+
+    /// Holds a candidate's request, and asks the other voters to judge its log, which ends at `last`.
+    fn start_poll(
+        &mut self,
+        membership: &Membership,
+        candidate: NodeId,
+        request: Message,
+        last: LogId,
+        mut send: impl FnMut(NodeId, Message),
+    ) {
+        self.last_id.number = self.last_id.number.saturating_sub(1);
+        let id = self.last_id;
+
+        // Other candidates are voters too, even if this node's membership is too old to list them.
+        let voters: BTreeSet<_> = membership.voters().iter().chain(self.polls.keys()).collect();
+        for &voter in voters {
+            if voter != candidate {
+                send(voter, Message { term: request.term, body: Body::PreVote { id, last } });
+            }
+        }
+
+        if self.polls.len() >= MAX_CANDIDATES {
+            self.polls.pop_first();
+        }
+        self.polls.insert(candidate, Poll { id, request: Some(request), supporters: BTreeSet::new() });
+    }
+
+    /// Counts `supporter` for `candidate`. Releases the held request, once, when a majority of the voters support it.
+    fn add_supporter(
+        &mut self,
+        membership: &Membership,
+        candidate: NodeId,
+        supporter: NodeId,
+    ) -> Option<(NodeId, Message)> {
+        let poll = self.polls.get_mut(&candidate)?;
+        poll.supporters.insert(supporter);
+
         // A supporter that the membership does not list is one more voter.
         let unlisted = poll.supporters.iter().filter(|id| !membership.voters().contains(id)).count();
-        let supported = poll.supporters.len() > membership.voters().len().saturating_add(unlisted) / 2;
-        Some((candidate, poll.request.take_if(|_| supported)?))
+        let voters = membership.voters().len().saturating_add(unlisted);
+        let has_majority = poll.supporters.len() > voters / 2;
+        if !has_majority {
+            return None;
+        }
+
+        let request = poll.request.take()?;
+        Some((candidate, request))
     }
+}
+
+/// Returns whether a gate has issued `id`. A gate counts down from the largest number, and a core counts up.
+const fn is_from_gate(id: RequestId) -> bool {
+    id.number > u64::MAX / 2
 }

@@ -34,12 +34,21 @@ impl Watchdog {
     /// outstanding.
     pub(super) fn check(&mut self, now: Instant, progress: Option<u64>) -> Option<String> {
         let Self { action, patience, waiting } = self;
-        if waiting.as_ref().map(|waiting| waiting.progress) != progress {
+
+        // Any progress restarts the wait.
+        let last_progress = waiting.as_ref().map(|waiting| waiting.progress);
+        if progress != last_progress {
             let warn_at = Some(now.plus(micros(*patience)));
             *waiting = progress.map(|progress| Waiting { progress, warn_at });
         }
 
-        waiting.as_mut()?.warn_at.take_if(|at| *at <= now)?;
+        let waiting = waiting.as_mut()?;
+        let is_due = waiting.warn_at.is_some_and(|at| at <= now);
+        if !is_due {
+            return None;
+        }
+
+        waiting.warn_at = None;
         Some(format!(
             "no job of `Action::{action}` has ended for {patience:?}: it hangs, or the event loop has dropped it or its \
              result. Restart the node if this lasts"
