@@ -101,9 +101,10 @@ pub(crate) struct Started {
 /// The proposers that are still unanswered, in index order.
 type Waiting = Peekable<vec::IntoIter<(Index, Responder)>>;
 
-/// Owns the state machine. `at` is its last applied entry and the membership at that entry.
+/// Owns the state machine.
 pub(crate) struct Applier {
     machine: AnyMachine,
+    /// The last applied entry, and the membership at that entry.
     at: Snapshot,
     shared: Arc<Shared>,
     /// Set by the driver to abandon the queued jobs.
@@ -116,6 +117,7 @@ pub(crate) struct Applier {
     cleanup_queued: bool,
     /// `None` for a state machine that takes no checkpoints.
     checkpointer: Option<Checkpointer>,
+    /// Present while the state is being replaced.
     rewound: Option<Rewound>,
     alive: Abandonable,
 }
@@ -127,17 +129,15 @@ impl Worker<Job> for Applier {
     fn work(&mut self, jobs: &mut VecDeque<Job>) -> ControlFlow<()> {
         // Calls with a waiting caller catch their own panics. This catches the rest: cleanup, the store's
         // snapshots, and the destructors of reads and their results.
-        let done = catch_unwind(AssertUnwindSafe(|| self.run_jobs(jobs)));
-        done.unwrap_or_else(|panic| {
-            let message = panic_message(&*panic).into();
-            self.shared.inbox.stop(StopReason::Panicked { at: self.at.last, message });
-            ControlFlow::Break(())
-        })
+        match catch_unwind(AssertUnwindSafe(|| self.run_jobs(jobs))) {
+            Ok(flow) => flow,
+            Err(panic) => self.fail_after_panic(&*panic),
+        }
     }
 
     fn can_run_inline(&self, job: &Job) -> bool {
         match job {
-            Job::Apply { entries, .. } => self.are_inline(entries),
+            Job::Apply { entries, .. } => self.can_apply_inline(entries),
             Job::Read(read) => read.is_inline(),
             Job::Applied(_)
             | Job::Start(_)
@@ -151,20 +151,6 @@ impl Worker<Job> for Applier {
 }
 
 impl Applier {
-    fn are_inline(&self, runs: &Few<Run>) -> bool {
-        let detector = self.shared.detector.get();
-        let inline = |entry: &Entry| {
-            // Hashing the state may be slow.
-            let hashed = detector.is_some_and(|detector| detector.is_due(entry.id.index));
-            match entry.kind {
-                EntryKind::Noop => !hashed,
-                EntryKind::Command => !hashed && self.machine.is_brief(entry),
-                EntryKind::Membership => false,
-            }
-        };
-        runs.iter().flat_map(Run::entries).all(|entry| inline(&entry))
-    }
-
     pub(crate) const fn new(
         machine: AnyMachine,
         at: Snapshot,
@@ -186,11 +172,30 @@ impl Applier {
         }
     }
 
+    /// Returns whether all entries are brief enough to run on the driver task (decision 25).
+    fn can_apply_inline(&self, runs: &Few<Run>) -> bool {
+        let detector = self.shared.detector.get();
+        let is_brief = |entry: &Entry| {
+            // Hashing the state may be slow.
+            let is_hash_due = detector.is_some_and(|detector| detector.is_due(entry.id.index));
+            match entry.kind {
+                EntryKind::Noop => !is_hash_due,
+                EntryKind::Command => !is_hash_due && self.machine.is_brief(entry),
+                EntryKind::Membership => false,
+            }
+        };
+
+        runs.iter().flat_map(Run::entries).all(|entry| is_brief(&entry))
+    }
+
     fn run_jobs(&mut self, jobs: &mut VecDeque<Job>) -> ControlFlow<()> {
         // Pop one at a time. After a panic the remaining jobs are dropped only once the stop reason is set,
         // so their callers see it.
         while let Some(next) = jobs.front() {
-            if let Some(rewound) = self.rewound.as_mut().filter(|_| !matches!(next, Job::Rewind(..))) {
+            // A rewound state is behind the position that all other jobs expect.
+            if let Some(rewound) = &mut self.rewound
+                && !matches!(next, Job::Rewind(..))
+            {
                 rewound.deferred.extend(jobs.pop_front());
                 continue;
             }
@@ -199,16 +204,10 @@ impl Applier {
             if !matches!(next, Job::Apply { .. }) {
                 self.flush()?;
             }
+
             let Some(job) = jobs.pop_front() else { break };
             match job {
-                Job::Applied(answer) => {
-                    let applied = catch_unwind(AssertUnwindSafe(|| {
-                        self.shared.checkpoints.store(self.machine.checkpoint_data().is_some(), Relaxed);
-                        self.machine.applied()
-                    }));
-                    let applied = applied.inspect(|applied| self.at.last = *applied);
-                    let _gone = answer.send(applied.map_err(|panic| panicked(&*panic)));
-                }
+                Job::Applied(answer) => self.query_applied(answer),
                 Job::Start(start) => self.start(*start)?,
                 Job::LookAhead(entries) => self.machine.look_ahead(entries.as_slice()),
                 Job::Read(read) => read.run(&self.machine, &self.at),
@@ -218,6 +217,7 @@ impl Applier {
                 Job::Checkpoint(freezes) => self.checkpoint(freezes)?,
                 Job::Cleanup => {
                     self.cleanup_queued = false;
+
                     // A command or a restore may have done the cleanup already.
                     if !self.machine.is_tidy() {
                         self.machine.tidy();
@@ -225,8 +225,10 @@ impl Applier {
                 }
             }
         }
+
         // One report covers all jobs. It only frees capacity, so it is not urgent.
         self.report()?;
+
         if !self.cleanup_queued && !self.machine.is_tidy() {
             self.cleanup_queued = true;
             self.shared.inbox.request_cleanup();
@@ -234,14 +236,31 @@ impl Applier {
         ControlFlow::Continue(())
     }
 
+    /// Asks the state machine whether it takes checkpoints, and what it has applied durably.
+    fn query_applied(&mut self, answer: oneshot::Sender<Result<LogId, StateError>>) {
+        let applied = catch_unwind(AssertUnwindSafe(|| {
+            let takes_checkpoints = self.machine.checkpoint_data().is_some();
+            self.shared.checkpoints.store(takes_checkpoints, Relaxed);
+            self.machine.applied()
+        }));
+        if let Ok(applied) = &applied {
+            self.at.last = *applied;
+        }
+
+        let _gone = answer.send(applied.map_err(|panic| panicked(&*panic)));
+    }
+
+    /// Runs [`Job::Start`]. The worker ends if the start fails, or if nobody waits for it any more.
     fn start(&mut self, Start { recovered, snapshot, answer }: Start) -> ControlFlow<()> {
         let started = self.start_from(&recovered, snapshot);
-        let go_on = started.is_ok();
+        let has_started = started.is_ok();
         if let Ok(Started { at, .. }) = &started {
             self.at = at.clone();
             self.shared.recent.restored(at.last);
         }
-        if answer.send(started).is_ok() && go_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+
+        let is_awaited = answer.send(started).is_ok();
+        if has_started && is_awaited { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     }
 
     /// Brings the state machine to a position from which the log continues, and returns that position.
@@ -252,13 +271,16 @@ impl Applier {
     ) -> Result<Started, StartError> {
         let at = recovered.snapshot.as_ref().map_or(recovered.base, |snapshot| snapshot.last);
         let failed = |source: StateError| StartError::Restore { at, source };
-        // Set by `Job::Applied`.
+
+        // A state machine with its own storage resumes where it was, if the log continues from there.
+        // `Job::Applied` has set this position.
         let applied = self.at.last;
         let resumed =
             resume_point(recovered, applied).map_err(|last| StartError::Foreign { applied, last })?;
         if let Some(at) = resumed {
             return Ok(Started { at, cannot_restore: None });
         }
+
         let base = Snapshot { last: recovered.base, membership: recovered.base_membership.clone() };
         if self.shared.takes_checkpoints() {
             if snapshot.as_ref().is_some_and(|reader| reader.info().is_marker()) {
@@ -266,72 +288,84 @@ impl Applier {
                 return Ok(Started { at: base, cannot_restore: None });
             }
         } else if recovered.base.index == Index(0) {
+            // Find out whether `restore` works before a snapshot replaces any of the log.
             let cannot_restore = restore_check::run(&mut self.machine).map_err(failed)?;
             if cannot_restore.is_some() {
                 // The log is complete, so no snapshot is needed.
                 return Ok(Started { at: base, cannot_restore });
             }
         }
+
         if let Some(reader) = snapshot {
             let source = Box::new(AnySource::new(reader));
             let meter = self.shared.meter.snapshot(SnapshotKind::Restored, None);
             self.restore_from(Metered { source, meter }).map_err(failed)?;
         }
+
         // Without a snapshot, the log is complete from its base.
         Ok(Started { at: recovered.snapshot.clone().unwrap_or(base), cannot_restore: None })
     }
 
+    /// Runs [`Job::Apply`].
     fn apply(
         &mut self,
         entries: &Few<Run>,
         waiting: Vec<(Index, Responder)>,
         submitted: Instant,
     ) -> ControlFlow<()> {
-        let newest = waiting.iter().filter_map(|(_, answer)| answer.arrival).max();
+        let newest_arrival = waiting.iter().filter_map(|(_, answer)| answer.arrival).max();
+
         // After a failure, these are dropped only once the stop reason is set, so their callers see it.
         let mut waiting = waiting.into_iter().peekable();
+
         let Self { machine, at, quit, shared, checkpointer, alive, .. } = self;
         let detector = shared.detector.get();
         let mut checkpointer = shared.takes_checkpoints().then(|| checkpointer.get_or_insert_default());
-        let before_entry = |machine: &mut AnyMachine, at| {
-            checkpointer.as_mut().map_or(Ok(()), |it| it.begin_if_overdue(machine, at, shared, alive))
+        let before_entry = |machine: &mut AnyMachine, at| match &mut checkpointer {
+            Some(checkpointer) => checkpointer.begin_if_overdue(machine, at, shared, alive),
+            None => Ok(()),
         };
 
         // After a panic, the state machine is never used again.
         let run = || apply(machine, entries, &mut waiting, quit, at, detector, before_entry);
-        match catch_unwind(AssertUnwindSafe(run)) {
-            Ok(Ok(Some(applied))) => {
-                if let Some(newest) = newest {
-                    shared.admission.answered(newest);
-                }
-                let after = Duration::from_micros(self.shared.host.clock.now().since(submitted));
-                self.shared.recent.push(entries);
-                self.shared.meter.applied(after, applied);
-                count(&self.shared.counters.applied, applied);
-            }
+        let applied = match catch_unwind(AssertUnwindSafe(run)) {
+            Ok(Ok(Some(applied))) => applied,
+            // The driver has set `quit`.
             Ok(Ok(None)) => return ControlFlow::Break(()),
             Ok(Err(error)) => return self.fail(&error),
-            Err(panic) => {
-                let message = panic_message(&*panic).into();
-                self.shared.inbox.stop(StopReason::Panicked { at: self.at.last, message });
-                return ControlFlow::Break(());
-            }
+            Err(panic) => return self.fail_after_panic(&*panic),
+        };
+
+        if let Some(arrival) = newest_arrival {
+            self.shared.admission.answered(arrival);
         }
+        let latency = Duration::from_micros(self.shared.host.clock.now().since(submitted));
+        self.shared.recent.push(entries);
+        self.shared.meter.applied(latency, applied);
+        count(&self.shared.counters.applied, applied);
+
         self.unflushed = true;
         self.unreported += 1;
         if self.unreported == REPORT_EVERY { self.report() } else { ControlFlow::Continue(()) }
     }
 
+    /// Runs [`Job::Checkpoint`].
     fn checkpoint(&mut self, freezes: Vec<FreezeResponder>) -> ControlFlow<()> {
-        let Some(alive) = self.alive.get().filter(|_| !self.quit.load(Relaxed)) else {
+        let Some(alive) = self.alive.get() else { return ControlFlow::Break(()) };
+        if self.quit.load(Relaxed) {
             return ControlFlow::Break(());
-        };
+        }
+
         let checkpointer = self.checkpointer.get_or_insert_default();
         if let Err(error) = checkpointer.begin(&mut self.machine, self.at.last, &self.shared, alive) {
             return self.fail(&error);
         }
+
+        // The state is frozen right after a checkpoint begins, so that a database can read it in a second
+        // transaction (decision 46).
         for answer in freezes {
-            let _gone = answer.send(Shared::freeze_now(&self.machine, &self.at));
+            let frozen = Shared::freeze_now(&self.machine, &self.at);
+            let _gone = answer.send(frozen);
         }
         ControlFlow::Continue(())
     }
@@ -346,37 +380,51 @@ impl Applier {
         if self.quit.load(Relaxed) {
             return ControlFlow::Break(());
         }
-        self.checkpointer.as_ref().inspect(|checkpointer| checkpointer.cancel());
-        let (group, at) = (self.shared.group, snapshot.last);
-        let restored = match opened.map_or_else(|| store.open(group, at), |reader| Ok(Some(reader))) {
-            Ok(Some(reader)) => {
-                let bytes = reader.info().bytes;
-                let meter = self.shared.meter.snapshot(SnapshotKind::Restored, Some(bytes));
-                let source = Box::new(AnySource::new(reader));
-                self.restore_from(Metered { source, meter }).map(|()| bytes)
-            }
-            Ok(None) => Err("the snapshot is missing from the store".into()),
-            Err(error) => Err(error),
-        };
-        match restored {
-            Ok(bytes) => {
-                self.at = snapshot;
-                self.shared.recent.restored(at);
-                if let Some(detector) = self.shared.detector.get() {
-                    detector.restored(at.index, self.at.membership.members());
-                }
-                self.unflushed = true;
-                self.unreported += 1;
-                self.shared.inbox.snapshot_event(SnapshotEvent::Restored { at: at.index, bytes });
-                self.report()
-            }
+
+        if let Some(checkpointer) = &self.checkpointer {
+            checkpointer.cancel();
+        }
+
+        let at = snapshot.last;
+        let bytes = match self.open_and_restore(at, opened, store) {
+            Ok(bytes) => bytes,
             Err(error) => {
                 // The state may be partly restored, so it is never used again.
                 let message = chain(&*error).into();
                 self.shared.inbox.stop(StopReason::Restore { at, message });
-                ControlFlow::Break(())
+                return ControlFlow::Break(());
             }
+        };
+
+        self.at = snapshot;
+        self.shared.recent.restored(at);
+        if let Some(detector) = self.shared.detector.get() {
+            detector.restored(at.index, self.at.membership.members());
         }
+
+        self.unflushed = true;
+        self.unreported += 1;
+        self.shared.inbox.snapshot_event(SnapshotEvent::Restored { at: at.index, bytes });
+        self.report()
+    }
+
+    /// Restores the snapshot at `at`, which is opened from `store` unless it is `opened`. Returns its size.
+    fn open_and_restore(
+        &mut self,
+        at: LogId,
+        opened: Option<Box<dyn AnyReader>>,
+        store: &dyn AnySnapshots,
+    ) -> Result<u64, StateError> {
+        let reader = match opened {
+            Some(reader) => reader,
+            None => store.open(self.shared.group, at)?.ok_or("the snapshot is missing from the store")?,
+        };
+
+        let bytes = reader.info().bytes;
+        let meter = self.shared.meter.snapshot(SnapshotKind::Restored, Some(bytes));
+        let source = Box::new(AnySource::new(reader));
+        self.restore_from(Metered { source, meter })?;
+        Ok(bytes)
     }
 
     /// Restores the state machine on a low-priority thread.
@@ -387,6 +435,7 @@ impl Applier {
             let restore = AssertUnwindSafe(|| machine.restore(&mut snapshot));
             catch_unwind(restore).unwrap_or_else(|panic| Err(panicked(&*panic)))
         })?;
+
         snapshot.meter.done();
         Ok(())
     }
@@ -396,16 +445,20 @@ impl Applier {
         if self.unreported == 0 {
             return ControlFlow::Continue(());
         }
+
         self.unreported = 0;
         self.flush()?;
         self.shared.inbox.applied(self.at.last.index);
         ControlFlow::Continue(())
     }
 
+    /// Flushes the state machine if its state has changed.
     fn flush(&mut self) -> ControlFlow<()> {
-        if !std::mem::take(&mut self.unflushed) {
+        if !self.unflushed {
             return ControlFlow::Continue(());
         }
+        self.unflushed = false;
+
         let machine = &mut self.machine;
         let flushed =
             catch_unwind(AssertUnwindSafe(|| machine.flush())).unwrap_or_else(|panic| Err(panicked(&*panic)));
@@ -421,6 +474,13 @@ impl Applier {
         self.shared.inbox.stop(StopReason::StateMachine { at: self.at.last, message });
         ControlFlow::Break(())
     }
+
+    /// Stops the node because user code panicked.
+    fn fail_after_panic(&self, panic: &(dyn Any + Send)) -> ControlFlow<()> {
+        let message = panic_message(panic).into();
+        self.shared.inbox.stop(StopReason::Panicked { at: self.at.last, message });
+        ControlFlow::Break(())
+    }
 }
 
 /// Counts the bytes that are read from a snapshot.
@@ -431,7 +491,9 @@ struct Metered {
 
 impl Source for Metered {
     fn read(&mut self, out: &mut [u8]) -> Result<usize, StateError> {
-        self.source.read(out).inspect(|read| self.meter.add(*read))
+        let read = self.source.read(out)?;
+        self.meter.add(read);
+        Ok(read)
     }
 }
 
@@ -439,7 +501,9 @@ pub(super) fn panicked(panic: &(dyn Any + Send)) -> StateError {
     format!("the state machine panicked: {}", panic_message(panic)).into()
 }
 
-/// Applies `runs`. Returns the number of entries, or `None` if `quit` was set. `before_entry` gets the last applied one.
+/// Applies `runs` and answers their proposers. Returns the number of entries, or `None` if `quit` was set.
+///
+/// `before_entry` is called before each entry, with the id of the last applied one.
 ///
 /// # Errors
 /// If the state machine could not apply an entry. Its proposer is left in `waiting`.
@@ -463,33 +527,38 @@ fn apply(
 
         at.last = entry.id;
         applied += 1;
-        let mut one = |has_waiter| apply_entry(machine, &entry, &mut at.membership, has_waiter);
+
+        let mut apply_one = |has_waiter| apply_entry(machine, &entry, &mut at.membership, has_waiter);
         let reply = match waiting.peek() {
-            Some((index, answer)) if *index == entry.id.index => answer.stages.within(|| one(true)),
-            Some(_) | None => one(false),
+            Some((index, answer)) if *index == entry.id.index => answer.stages.within(|| apply_one(true)),
+            Some(_) | None => apply_one(false),
         }?;
+
         if let Some(reply) = reply
             && let Some((_, answer)) = waiting.next_if(|(index, _)| *index == entry.id.index)
         {
             answer.send(Ok((entry.id.index, reply)));
         }
+
         if let Some(detector) = detector {
-            compare(machine, &entry, &at.membership, detector)?;
+            update_detector(machine, &entry, &at.membership, detector)?;
         }
     }
+
     Ok(Some(applied))
 }
 
-/// Passes the state hash to the divergence detector if one is due at this index.
-fn compare(
+/// Tells the divergence detector of new members, and passes it the state hash if one is due at this index.
+fn update_detector(
     machine: &mut AnyMachine,
     applied: &Entry,
-    current: &Membership,
+    membership: &Membership,
     detector: &Arc<DivergenceDetector>,
 ) -> Result<(), StateError> {
     if applied.kind == EntryKind::Membership {
-        detector.members(current.members());
+        detector.members(membership.members());
     }
+
     if machine.is_hash_due(applied, detector.is_due(applied.id.index)) {
         machine.flush()?;
         detector.hash(machine, applied.id.index);

@@ -1,8 +1,8 @@
 //! The driver: the one task that owns a group's `Raft`. It drains the inbox, steps the core and dispatches the
 //! core's actions to the transport, the store and the apply worker. It never blocks.
 //!
-//! The rules around the core are those of `quorate_core::driver`. This file has the loop, and the first four modules have the rest of [`Driver`]. The others own their state, and the
-//! driver acts on what they return.
+//! The rules around the core are those of `quorate_core::driver`. This file has the loop, and the first four
+//! modules have the rest of [`Driver`]. The others own their state, and the driver acts on what they return.
 //!
 //! | module | job |
 //! | --- | --- |
@@ -136,11 +136,12 @@ pub(crate) struct Driver {
     submitted: Index,
     applied: Index,
     batching: Batching,
-    /// The operations that may run inline per iteration, and those left in this one.
+    /// The operations that may run inline per iteration.
     inline_limit: usize,
+    /// The part of `inline_limit` that is left in this iteration.
     inline_budget: usize,
     stopping: Option<Stopping>,
-    /// What was last published.
+    /// The stall that was last published.
     stalled: Option<Stalled>,
     abandon: Option<Abandon>,
 }
@@ -180,6 +181,7 @@ impl Driver {
         let config = parts.raft.config();
         let heartbeat_grid = config.heartbeat_interval.as_micros() / u128::from(GRID_POINTS);
         let heartbeat_grid = u64::try_from(heartbeat_grid).ok().and_then(NonZeroU64::new);
+
         let mut rules = GroupRules::new(&parts.raft, parts.screen, parts.disk_stall_timeout);
         rules.prefer(parts.leader_preference);
 
@@ -220,43 +222,61 @@ impl Driver {
     pub(crate) async fn run(mut self: Box<Self>, mut ended: Ended) {
         let mut timer = Timer::new(self.shared.host.clock);
         let mut work = Work::new();
+
         self.sync_unreachable();
         self.run_actions();
         self.tick();
+
         let why = loop {
             self.advance_handover();
             self.publish();
             if let Some(why) = self.finished() {
                 break why;
             }
+
             timer.set(self.wake_at());
             wait(&self.shared.inbox, self.hold(), &mut timer).await;
-            let (inbox, clock) = (&self.shared.inbox, self.shared.host.clock);
+
+            let inbox = &self.shared.inbox;
+            let clock = self.shared.host.clock;
             self.batching.yield_to_callers(clock, || inbox.backlog()).await;
+
+            // Messages come before the tick, so that a paused process does not depose a live leader
+            // (contract rule 1).
             self.process(&mut work);
             self.tick();
             self.update_commit_hint();
+
             // Let other tasks on this worker run.
             tokio::task::coop::consume_budget().await;
         };
+        self.finish(why);
+
+        let abandon = self.abandon.take();
+        let guard = self.into_guard();
+        if let Some((timeout, abandon)) = abandon {
+            let waited = tokio::time::timeout(timeout, ended.wait()).await;
+            if waited.is_err() {
+                abandon();
+            }
+        }
+
+        ended.wait().await;
+        guard.release().await;
+    }
+
+    /// Saves the commit hint, fails the pending requests and publishes why the node has stopped.
+    fn finish(&mut self, why: StopReason) {
         let hint = self.rules.screen().take_hint();
         self.store_hint(hint);
+
         self.resolve_all(&why);
         self.resign();
+
         #[cfg(feature = "record")]
         self.raft.stopped(&why);
         self.guard.why = why;
         self.guard.announce();
-
-        let abandon = self.abandon.take();
-        let guard = self.into_guard();
-        if let Some((patience, abandon)) = abandon
-            && tokio::time::timeout(patience, ended.wait()).await.is_err()
-        {
-            abandon();
-        }
-        ended.wait().await;
-        guard.release().await;
     }
 
     /// Drops the workers' queues, which ends the workers.
@@ -264,25 +284,34 @@ impl Driver {
         self.guard
     }
 
+    /// Returns the next time at which the driver has work even if the inbox stays empty.
     fn wake_at(&self) -> Option<Instant> {
-        // Nothing wakes the driver when a forwarded proposal is answered, so it polls.
-        let until = self.stopping.as_ref().map(|stopping| match self.shared.is_forwarding() {
-            true => stopping.until.min(self.now.plus(FORWARD_POLL_INTERVAL)),
-            false => stopping.until,
-        });
-        let snapshot = self.snapshots.wake_at(self.now, self.applied);
-        [self.rules.deadline(&self.raft), until, snapshot].into_iter().flatten().min()
+        let stop_due = match &self.stopping {
+            // Nothing wakes the driver when a forwarded proposal is answered, so it polls.
+            Some(stopping) if self.shared.is_forwarding() => {
+                Some(stopping.until.min(self.now.plus(FORWARD_POLL_INTERVAL)))
+            }
+            Some(stopping) => Some(stopping.until),
+            None => None,
+        };
+        let snapshot_due = self.snapshots.wake_at(self.now, self.applied);
+        let rules_due = self.rules.deadline(&self.raft);
+
+        [rules_due, stop_due, snapshot_due].into_iter().flatten().min()
     }
 
     /// Fires the timers that are due.
     fn tick(&mut self) {
         // Heartbeats of several groups are aligned, so that those to one peer are sent together.
-        self.rules.align_heartbeats(self.heartbeat_grid.filter(|_| self.shared.host.groups.many()));
+        let grid = self.heartbeat_grid.filter(|_| self.shared.host.groups.many());
+        self.rules.align_heartbeats(grid);
 
         let shared = &self.shared;
-        if self.rules.tick(&mut self.raft, self.now, |notice| notices::handle(shared, notice)) {
+        let has_ticked = self.rules.tick(&mut self.raft, self.now, |notice| notices::handle(shared, notice));
+        if has_ticked {
             shared.bump_version();
         }
+
         self.run_actions();
     }
 
@@ -293,26 +322,65 @@ impl Driver {
         if !work.changes_nothing() {
             self.shared.bump_version();
         }
+
         // Read the clock after draining, so that no message appears to arrive earlier than it did.
         self.now = self.shared.host.clock.now();
+
+        self.process_completions(work);
+        self.process_peers(work);
+        self.process_requests(work);
+
+        if let Some(why) = work.stop.take() {
+            self.stop(why);
+        }
+
+        self.snapshots.request(work.snapshots.drain(..));
+        self.run_actions();
+        self.poll_snapshots();
+
+        if std::mem::take(&mut work.cleanup_requested) {
+            self.submit_job(Job::Cleanup, false);
+        }
+
+        for request in work.status_requests.drain(..) {
+            let status = DriverStatus {
+                raft: self.raft.status(),
+                live_peers: self.live_peers(),
+                apply: self.queues.jobs.len(),
+            };
+            let _gone = request.send(status);
+        }
+    }
+
+    /// Handles what the store, the apply worker and the snapshot tasks have completed.
+    #[inline]
+    fn process_completions(&mut self, work: &mut Work) {
         if work.installed.is_some() {
             self.installed = work.installed.take();
         }
+
         for input in work.inputs.drain(..) {
             match input {
                 Input::Persisted(receipt) => self.persisted(receipt),
                 input => self.step(input),
             }
         }
+
         if let Some(up_to) = work.applied.take() {
             self.applied = up_to;
             self.step(Input::Applied { up_to });
             self.shared.applied.store(up_to.0, Relaxed);
             self.snapshots.applied(up_to);
         }
+
         for event in work.snapshot_events.drain(..) {
             self.snapshot_event(event);
         }
+    }
+
+    /// Handles the peers' messages, changes of reachability and reports.
+    #[inline]
+    fn process_peers(&mut self, work: &mut Work) {
         count(&self.shared.counters.messages, work.messages.len());
         for (n, (from, message)) in work.messages.drain(..).enumerate() {
             self.receive(from, message);
@@ -320,6 +388,7 @@ impl Driver {
                 self.run_actions();
             }
         }
+
         // Handle reachability after messages, because a lost connection's messages preceded its loss. In the
         // other order, an old message would mark a dead leader as reachable, and this node could stay
         // quiescent forever.
@@ -330,14 +399,20 @@ impl Driver {
         for (peer, change) in std::mem::take(&mut work.reachability) {
             self.reachability_changed(peer, change);
         }
+
         for (from, report) in work.reports.drain(..) {
             self.receive_report(from, report);
         }
+    }
 
+    /// Handles the callers' proposals, reads and admin requests.
+    #[inline]
+    fn process_requests(&mut self, work: &mut Work) {
         // Skip proposals whose callers have gone.
         work.proposals.retain(|proposed| !proposed.answer.is_closed());
         self.check_tickets(&mut work.proposals);
         self.propose(work.proposals.drain(..));
+
         self.read(ReadKind::Linearizable, &mut work.reads);
         self.read(ReadKind::Lease, &mut work.lease_reads);
         for (index, mut reads) in std::mem::take(&mut work.reads_at) {
@@ -346,28 +421,20 @@ impl Driver {
         if std::mem::take(&mut work.read_cancelled) {
             self.cancel_reads();
         }
+
         for request in work.admin_requests.drain(..) {
             let token = self.next_token();
             self.admin.submit(token, request, |input| self.raft.step(self.now, input));
         }
+
+        // Stale reads need no confirmation from the core.
         self.run_reads(work.stale_reads.drain(..));
-        if let Some(why) = work.stop.take() {
-            self.stop(why);
-        }
-        self.snapshots.request(work.snapshots.drain(..));
-        self.run_actions();
-        self.poll_snapshots();
-        if std::mem::take(&mut work.cleanup_requested) {
-            self.submit_job(Job::Cleanup, false);
-        }
-        for request in work.status_requests.drain(..) {
-            let (raft, live_peers, apply) = (self.raft.status(), self.live_peers(), self.queues.jobs.len());
-            let _gone = request.send(DriverStatus { raft, live_peers, apply });
-        }
     }
 
+    /// Handles the store's receipt for a durable write.
     fn persisted(&mut self, receipt: Receipt) {
         self.snapshots.durable(receipt.seq());
+
         match self.rules.persisted(&mut self.raft, self.now, receipt) {
             Ok(Some(took)) => self.batching.wrote(took),
             Ok(None) => {}
@@ -382,22 +449,27 @@ impl Driver {
         }
     }
 
-    /// The expected rejections are a stopped core and a stale load or send. A load that contradicts the log stops the
-    /// node.
+    /// Handles the core's rejection of an input that the driver generated.
     fn rejected(&mut self, rejected: Rejected) {
-        if rejected == Rejected::BadLoad {
-            self.stop(StopReason::Storage(format!("{rejected}. {STORE_BUG}").into()));
-        } else if !matches!(rejected, Rejected::StaleLoad | Rejected::StaleSend | Rejected::Stopped) {
-            warn!(node = %self.shared.id(), group = %self.shared.group, %rejected, "the core refused an input");
+        match rejected {
+            // The store has returned entries that contradict the log.
+            Rejected::BadLoad => self.stop(StopReason::Storage(format!("{rejected}. {STORE_BUG}").into())),
+            // These are expected: a load or a send can end after the core has stopped waiting for it.
+            Rejected::StaleLoad | Rejected::StaleSend | Rejected::Stopped => {}
+            _ => {
+                warn!(node = %self.shared.id(), group = %self.shared.group, %rejected, "the core refused an input");
+            }
         }
     }
 
-    /// Publishes changes of leadership and progress to their watchers.
+    /// Publishes changes of leadership, progress and stalls to their watchers.
     fn publish(&mut self) {
         let leadership = Leadership::of(&self.raft);
-        if self.shared.leadership.update(leadership) {
+        let has_changed = self.shared.leadership.update(leadership);
+        if has_changed {
             self.shared.leader_changed.notify_waiters();
         }
+
         self.shared.progress.update(Progress::of(&self.raft, self.applied));
 
         let lasting = self.raft.config().election_timeout * LASTING_STALL;
@@ -406,7 +478,8 @@ impl Driver {
             Some(Stall::StateMachine(time)) if time >= lasting => Some(Stalled::StateMachine),
             Some(_) | None => None,
         };
-        if std::mem::replace(&mut self.stalled, stalled) != stalled {
+        if self.stalled != stalled {
+            self.stalled = stalled;
             self.shared.stalled.update(stalled);
         }
     }

@@ -27,33 +27,38 @@ impl Driver {
         if !proposals.as_slice().is_empty() {
             self.batching.proposed(proposals.as_slice().len());
         }
+
         while !proposals.as_slice().is_empty() {
-            let n = batch_len(proposals.as_slice(), self.batch_bytes);
-            let commands = proposals.as_slice().get(..n).unwrap_or_default();
+            let len = batch_len(proposals.as_slice(), self.batch_bytes);
+            let commands = proposals.as_slice().get(..len).unwrap_or_default();
             let proposal = Proposal::new(self.proposals.next(), Batch::from(commands));
-            let answers = proposals.by_ref().take(n).map(|proposed| proposed.answer);
-            let before = self.raft.last().index;
+            let answers = proposals.by_ref().take(len).map(|proposed| proposed.answer);
+            let prev_index = self.raft.last().index;
+
             match self.raft.step(self.now, Input::Propose(proposal)) {
                 Ok(()) => {
-                    let (term, proposed_at) = (self.raft.term(), self.now);
+                    let term = self.raft.term();
+                    let proposed_at = self.now;
                     self.proposals.extend(answers.zip(1..).map(|(mut answer, offset)| {
                         answer.proposed_at = proposed_at;
-                        answer.entry = LogId::new(term, before.plus(offset));
+                        answer.entry = LogId::new(term, prev_index.plus(offset));
                         answer.stages.appended(term, answer.entry.index);
                         answer
                     }));
-                    self.shared.meter.proposed(n);
-                    count(&self.shared.counters.proposals, n);
+
+                    self.shared.meter.proposed(len);
+                    count(&self.shared.counters.proposals, len);
                     count(&self.shared.counters.batches, 1);
+
                     // Dispatch the write now, so that it counts against the limits for the next batch.
                     self.run_actions();
                 }
                 Err(rejected) => {
                     for answer in answers {
-                        answer
-                            .ticket
-                            .as_deref()
-                            .inspect(|(from, ticket)| self.appended.withdraw(*from, *ticket));
+                        // Nothing was appended, so the ticket is not used up.
+                        if let Some((from, ticket)) = answer.ticket.as_deref() {
+                            self.appended.withdraw(*from, *ticket);
+                        }
                         answer.send(Err(rejected.into()));
                     }
                 }
@@ -61,17 +66,19 @@ impl Driver {
         }
     }
 
-    /// Refuses the proposals whose tickets are used up, or are for another term.
+    /// Refuses the proposals whose tickets are used up, or are for another term (decision 55).
     pub(super) fn check_tickets(&mut self, proposals: &mut Vec<PendingProposal>) {
         if proposals.iter().all(|proposed| proposed.answer.ticket.is_none()) {
             return;
         }
 
-        for proposed in std::mem::replace(proposals, Vec::with_capacity(proposals.len())) {
-            let ticket = proposed.answer.ticket.as_deref();
-            match ticket
-                .map_or(Ok(()), |(from, ticket)| self.appended.admit(*from, *ticket, self.raft.term()))
-            {
+        let unchecked = std::mem::replace(proposals, Vec::with_capacity(proposals.len()));
+        for proposed in unchecked {
+            let admitted = match proposed.answer.ticket.as_deref() {
+                Some((from, ticket)) => self.appended.admit(*from, *ticket, self.raft.term()),
+                None => Ok(()),
+            };
+            match admitted {
                 Ok(()) => proposals.push(proposed),
                 Err(refusal) => proposed.answer.send(Err(refusal)),
             }
@@ -85,6 +92,7 @@ impl Driver {
         if reads.is_empty() {
             return;
         }
+
         let token = self.next_token();
         match self.raft.step(self.now, Input::Read { token, kind }) {
             Ok(()) => {
@@ -94,9 +102,14 @@ impl Driver {
                 if kind == ReadKind::Linearizable {
                     self.batching.read(reads.len());
                 }
+
                 self.reads.insert(token, kind, std::mem::take(reads));
             }
-            Err(rejected) => reads.drain(..).for_each(|read| read.refuse(rejected.into())),
+            Err(rejected) => {
+                for read in reads.drain(..) {
+                    read.refuse(rejected.into());
+                }
+            }
         }
     }
 
@@ -104,39 +117,44 @@ impl Driver {
     /// the limits of the core and the inbox.
     pub(super) fn cancel_reads(&mut self) {
         self.shared.inbox.drop_cancelled_reads();
+
         for token in self.reads.drop_cancelled() {
             // The token's outcome removes its entry, whether or not the cancellation caused that outcome.
             self.step(Input::CancelRead { token });
         }
     }
 
+    /// Gives the requests with these tokens their outcome. A committed proposal is answered by the apply worker
+    /// instead.
     pub(super) fn resolve(&mut self, tokens: Tokens, outcome: Outcome) {
-        if tokens.first.0 >= FIRST_REQUEST_TOKEN {
-            for token in tokens.iter() {
-                let Some(reads) = self.reads.remove(token) else {
-                    self.resolve_admin(token, outcome);
-                    continue;
-                };
-                let leader = match outcome {
-                    Outcome::Read { .. } => {
-                        self.run_reads(reads.into_iter());
-                        continue;
-                    }
-                    Outcome::Refused { leader } => leader,
-                    Outcome::Unknown | Outcome::Changed { .. } | Outcome::Transferred { .. } => None,
-                };
-                reads.into_iter().for_each(|read| read.refuse(Refusal::NotLeader(leader)));
-            }
+        if tokens.first.0 < FIRST_REQUEST_TOKEN {
+            self.resolve_proposals(tokens, outcome);
             return;
         }
-        let storage = matches!(&self.stopping, Some(Stopping { why: StopReason::Storage(_), .. }));
-        self.proposals.take(tokens, |_, answer| {
-            if outcome == Outcome::Unknown && self.stopping.is_none() && answer.entry.index > self.submitted {
-                return self.undecided.add(answer);
+
+        for token in tokens.iter() {
+            match self.reads.remove(token) {
+                Some(reads) => self.resolve_reads(reads, outcome),
+                None => self.resolve_admin(token, outcome),
             }
+        }
+    }
+
+    fn resolve_proposals(&mut self, tokens: Tokens, outcome: Outcome) {
+        let has_store_failed = matches!(&self.stopping, Some(Stopping { why: StopReason::Storage(_), .. }));
+
+        self.proposals.take(tokens, |_, answer| {
+            // The entry may still commit under another leader. A node that keeps running learns that from the
+            // entries that it has yet to apply.
+            let can_learn_outcome = self.stopping.is_none() && answer.entry.index > self.submitted;
+            if outcome == Outcome::Unknown && can_learn_outcome {
+                self.undecided.add(answer);
+                return;
+            }
+
             let refusal = match outcome {
                 Outcome::Refused { leader } => Refusal::NotLeader(leader),
-                Outcome::Unknown if storage => Refusal::Unknown("the leader's store failed".into()),
+                Outcome::Unknown if has_store_failed => Refusal::Unknown("the leader's store failed".into()),
                 Outcome::Unknown => {
                     Refusal::Unknown("leadership was lost after the entry was appended".into())
                 }
@@ -149,11 +167,28 @@ impl Driver {
         });
     }
 
+    fn resolve_reads(&mut self, reads: ReadBatch, outcome: Outcome) {
+        let leader = match outcome {
+            Outcome::Read { .. } => {
+                self.run_reads(reads.into_iter());
+                return;
+            }
+            Outcome::Refused { leader } => leader,
+            Outcome::Unknown | Outcome::Changed { .. } | Outcome::Transferred { .. } => None,
+        };
+
+        for read in reads {
+            read.refuse(Refusal::NotLeader(leader));
+        }
+    }
+
     fn resolve_admin(&mut self, token: Token, outcome: Outcome) {
-        let (node, group) = (self.shared.id(), self.shared.group);
+        let node = self.shared.id();
+        let group = self.shared.group;
         if let Outcome::Transferred { to } = outcome {
             info!(%node, %group, %to, "leadership transferred");
         }
+
         self.admin.resolve(token, outcome, node);
     }
 
@@ -167,6 +202,7 @@ impl Driver {
         if self.stopping.is_some() {
             return Hold::default();
         }
+
         self.batching.hold(Pipeline {
             is_leader: self.raft.role() == RoleKind::Leader,
             appending: self.raft.durable() < self.raft.last().index,
@@ -178,15 +214,21 @@ impl Driver {
     /// Fails every pending request.
     pub(super) fn resolve_all(&mut self, why: &StopReason) {
         let stopped = Stopped { why: why.clone() };
+
+        // A proposal or an admin request may still take effect, so its outcome is unknown.
         for answer in self.proposals.take_all() {
             answer.send(Err(Refusal::Unknown(stopped.to_string())));
         }
         self.undecided.abandon(&stopped.to_string());
-        self.shared.tickets.get().inspect(|tickets| tickets.abandon(&stopped.to_string()));
+        if let Some(tickets) = self.shared.tickets.get() {
+            tickets.abandon(&stopped.to_string());
+        }
         self.admin.abandon(&stopped.to_string());
+
         for read in self.reads.take_all() {
             read.refuse(Refusal::Stopped(stopped.clone()));
         }
+
         self.snapshots.stop(&stopped);
         self.queues.quit.store(true, Relaxed);
     }
