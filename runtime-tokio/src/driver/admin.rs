@@ -24,20 +24,30 @@ impl AdminRequests {
         AdminRequest { op, answer }: AdminRequest,
         step: impl FnOnce(Input) -> Result<(), Rejected>,
     ) {
-        let (input, has_outcome) = match op {
-            AdminOp::Transfer(to) => (Input::TransferLeadership { token, to }, true),
-            AdminOp::Change(change) => (Input::ChangeMembership { token, change }, true),
-            AdminOp::Campaign => (Input::Campaign, false),
+        let has_outcome = !matches!(op, AdminOp::Campaign);
+        let input = match op {
+            AdminOp::Transfer(to) => Input::TransferLeadership { token, to },
+            AdminOp::Change(change) => Input::ChangeMembership { token, change },
+            AdminOp::Campaign => Input::Campaign,
         };
+
         match step(input) {
-            Ok(()) if has_outcome => drop(self.waiting.insert(token, answer)),
-            result => drop(answer.send(result.map(|()| None).map_err(Into::into))),
+            Ok(()) if has_outcome => {
+                self.waiting.insert(token, answer);
+            }
+            Ok(()) => {
+                let _gone = answer.send(Ok(None));
+            }
+            Err(rejected) => {
+                let _gone = answer.send(Err(rejected.into()));
+            }
         }
     }
 
     /// Answers the request with this token, if there is one. `me` is the local node.
     pub(super) fn resolve(&mut self, token: Token, outcome: Outcome, me: NodeId) {
         let Some(answer) = self.waiting.remove(&token) else { return };
+
         let result = match outcome {
             Outcome::Changed { .. } | Outcome::Transferred { .. } => Ok(Some(outcome)),
             Outcome::Refused { leader } if leader == Some(me) => Err(ControlError::GivenUp),

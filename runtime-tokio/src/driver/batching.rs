@@ -85,19 +85,23 @@ impl Batching {
     pub(super) async fn yield_to_callers(&self, clock: Clock, backlog: impl Fn() -> Backlog) {
         let mut waiting = backlog();
         let began = clock.now();
+
         for _ in 0..MAX_YIELDS {
             if !self.expects_more(waiting) {
                 return;
             }
             yield_now().await;
-            let before = std::mem::replace(&mut waiting, backlog());
+
+            let before = waiting;
+            waiting = backlog();
             if waiting == before || clock.now().since(began) > MAX_YIELD_TIME {
                 return;
             }
         }
     }
 
-    /// On a high-latency network, several batches must be in flight at once.
+    /// Returns whether proposals wait for the previous commit. On a high-latency network they do not, because
+    /// several batches must be in flight at once.
     const fn waits_for_commit(&self) -> bool {
         self.commit <= self.write.saturating_mul(MAX_WRITES_PER_COMMIT)
     }
@@ -112,13 +116,16 @@ impl Batching {
 /// Returns how many of `commands` fit into a batch of `max_bytes`, but at least one.
 pub(super) fn batch_len(commands: &[impl AsRef<[u8]>], max_bytes: usize) -> usize {
     let mut bytes = 0;
-    let fits = commands.iter().take_while(|command| {
+    for (len, command) in commands.iter().enumerate() {
         bytes += ENTRY_HEADER + command.as_ref().len();
-        bytes <= max_bytes
-    });
-    fits.count().max(1)
+        if bytes > max_bytes {
+            return len.max(1);
+        }
+    }
+    commands.len().max(1)
 }
 
+/// Updates a moving average, in which the new sample has a weight of 1/8. Zero means that there is no sample yet.
 fn update_average(average: &mut u64, new: u64) {
     *average = if *average == 0 { new } else { average.saturating_mul(7).saturating_add(new) / 8 };
 }

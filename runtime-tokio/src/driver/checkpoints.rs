@@ -27,7 +27,8 @@ const OVERDUE: u64 = INTERVAL * 3 / 2;
 
 #[derive(Default)]
 pub(super) struct CheckpointSchedule {
-    /// The index of this run's last checkpoint. That of an earlier run may not have been synced before a crash.
+    /// The index of the last checkpoint since the node started. An earlier one may not have been synced before a
+    /// crash.
     durable: Index,
     is_running: bool,
     due: Instant,
@@ -66,6 +67,7 @@ impl CheckpointSchedule {
         if !is_due && !is_wanted {
             return None;
         }
+
         self.is_running = true;
         self.due = now.plus(INTERVAL);
         self.bytes = 0;
@@ -83,7 +85,7 @@ impl CheckpointSchedule {
 pub(super) struct Checkpointer {
     /// The entry of the last checkpoint that was begun for the driver.
     last: Option<LogId>,
-    /// Since when entries have been applied while no checkpoint was running.
+    /// When the first entry was applied after the last checkpoint had finished.
     unsaved_since: Option<Instant>,
     /// Locked while the checkpoint is being finished.
     pending: Arc<Mutex<Option<PendingCheckpoint>>>,
@@ -114,7 +116,8 @@ impl Checkpointer {
 
     /// Begins a checkpoint at `at` if the driver's request is overdue. Call it before each entry.
     ///
-    /// The queue is limited in bytes of commands, and those can change far more, which would all stay in memory.
+    /// The request waits behind the queued commands. Their size is limited, but they can change far more data, and
+    /// all changes stay in memory until a checkpoint.
     pub(super) fn begin_if_overdue(
         &mut self,
         machine: &mut AnyMachine,
@@ -128,21 +131,22 @@ impl Checkpointer {
         }
 
         let now = shared.host.clock.now();
-        if now.since(*self.unsaved_since.get_or_insert(now)) < OVERDUE {
+        let unsaved_since = *self.unsaved_since.get_or_insert(now);
+        if now.since(unsaved_since) < OVERDUE {
             return Ok(());
         }
         self.unsaved_since = None;
 
-        // The driver is not told, because it may not know yet that these entries were applied.
         machine.flush()?;
-        if let Some(alive) = alive.get()
-            && let Some(pending) = machine.begin_checkpoint(at, Vec::new())?
-        {
-            self.finish_later(pending, at, shared, alive, false);
-        }
+        let Some(alive) = alive.get() else { return Ok(()) };
+        let Some(pending) = machine.begin_checkpoint(at, Vec::new())? else { return Ok(()) };
+
+        // The driver is not told, because it may not know yet that these entries were applied.
+        self.finish_later(pending, at, shared, alive, false);
         Ok(())
     }
 
+    /// Has a blocking thread finish the checkpoint. An error stops the node.
     fn finish_later(
         &mut self,
         pending: PendingCheckpoint,
@@ -175,12 +179,16 @@ impl Checkpointer {
 
     /// Waits for a checkpoint that is being finished, or drops one that has yet to be.
     pub(super) fn cancel(&self) {
-        drop(self.pending.lock().unwrap_or_else(PoisonError::into_inner).take());
+        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        drop(pending.take());
     }
 }
 
 /// Runs a checkpoint, or waits until another thread has. Returns whether this call has run it.
 fn finish(pending: &Mutex<Option<PendingCheckpoint>>) -> Result<bool, StateError> {
     let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
-    pending.take().map_or(Ok(false), |run| run().map(|()| true))
+    let Some(run) = pending.take() else { return Ok(false) };
+
+    run()?;
+    Ok(true)
 }

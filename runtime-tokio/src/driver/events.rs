@@ -12,6 +12,7 @@ pub(super) fn report(node: NodeId, group: GroupId, meter: &Meter, event: &Event)
         Event::Leader { leader: Some(_), .. } => meter.leader_elected(),
         _ => {}
     }
+
     match event {
         Event::Role { term, role } => debug!(%node, %group, %term, ?role, "role changed"),
         Event::Leader { term, leader: Some(leader) } => {
@@ -24,7 +25,8 @@ pub(super) fn report(node: NodeId, group: GroupId, meter: &Meter, event: &Event)
             info!(%node, %group, %from, %last, "conflicting log entries truncated");
         }
         Event::Membership { index, membership } => {
-            let (voters, learners) = (membership.voters(), membership.learners());
+            let voters = membership.voters();
+            let learners = membership.learners();
             info!(
                 %node, %group, %index, ?voters, ?learners, joint = membership.is_joint(),
                 "membership changed"

@@ -33,7 +33,9 @@ impl Driver {
         if let Some(stopping) = &mut self.stopping
             && let Handover::Running(to) = stopping.handover
         {
-            to.into_iter().for_each(|to| self.rules.pass_over(to));
+            if let Some(to) = to {
+                self.rules.pass_over(to);
+            }
             stopping.handover = Handover::Due;
         }
     }
@@ -41,21 +43,26 @@ impl Driver {
     /// Begins to stop. A graceful shutdown waits for pending requests; any other reason stops the node at
     /// once.
     pub(super) fn stop(&mut self, why: StopReason) {
-        let drain = if why == StopReason::Shutdown { self.drain_timeout } else { Duration::ZERO };
+        let is_graceful = why == StopReason::Shutdown;
+        let is_dropped = why == StopReason::Dropped;
+        let has_storage_failed = matches!(why, StopReason::Storage(_) | StopReason::Restore { .. });
+
+        let drain = if is_graceful { self.drain_timeout } else { Duration::ZERO };
         let until = self.now.plus(u64::try_from(drain.as_micros()).unwrap_or(u64::MAX));
-        let failed = matches!(why, StopReason::Storage(_) | StopReason::Restore { .. });
-        let handover = if why == StopReason::Shutdown { Handover::Due } else { Handover::Done };
+        let handover = if is_graceful { Handover::Due } else { Handover::Done };
+
         match &mut self.stopping {
             // Dropping the last handle cuts a shutdown short only if no caller awaits it. The reason stays
             // the same.
-            Some(_) if why == StopReason::Dropped && self.shared.ended.receiver_count() > 0 => {}
-            Some(stopping) if why == StopReason::Dropped => stopping.until = until,
+            Some(_) if is_dropped && self.shared.ended.receiver_count() > 0 => {}
+            Some(stopping) if is_dropped => stopping.until = until,
             // A repeated shutdown changes nothing: not the deadline, the handover or an earlier failure.
-            Some(_) if why == StopReason::Shutdown => {}
+            Some(_) if is_graceful => {}
             stopping => *stopping = Some(Stopping { why, until, handover }),
         }
         self.rules.stop_campaigns();
-        if failed {
+
+        if has_storage_failed {
             // Finish earlier steps and resign first, because a failed core must send nothing.
             self.run_actions();
             self.resign();
@@ -65,20 +72,24 @@ impl Driver {
 
     /// Starts the handover of a stopping leader once its requests have drained.
     pub(super) fn advance_handover(&mut self) {
-        let due = self.stopping.as_ref().is_some_and(|stopping| stopping.handover == Handover::Due);
-        if !due || !self.is_drained() {
+        let is_due = self.stopping.as_ref().is_some_and(|stopping| stopping.handover == Handover::Due);
+        if !is_due || !self.is_drained() {
             return;
         }
+
+        // The handover is over, unless a transfer turns out to be running below.
         self.set_handover(Handover::Done);
         if self.raft.role() != RoleKind::Leader {
             return;
         }
         let Some(to) = self.rules.successor(&self.raft) else {
-            return debug!(
+            debug!(
                 node = %self.shared.id(), group = %self.shared.group,
                 "no voter to transfer leadership to"
             );
+            return;
         };
+
         let token = self.next_token();
         match self.raft.step(self.now, Input::TransferLeadership { token, to: Some(to) }) {
             Ok(()) => self.set_handover(Handover::Running(Some(to))),
@@ -99,7 +110,8 @@ impl Driver {
     ///
     /// This needs no durable write, so it also works after the store has failed.
     pub(super) fn resign(&mut self) {
-        if self.raft.role() == RoleKind::Leader && !self.raft.config().quiesce_after.is_zero() {
+        let can_quiesce = !self.raft.config().quiesce_after.is_zero();
+        if self.raft.role() == RoleKind::Leader && can_quiesce {
             self.step(Input::StepDown);
             self.run_actions();
         }
@@ -114,9 +126,12 @@ impl Driver {
     /// Returns the stop reason once a stopping node is idle or out of time.
     pub(super) fn finished(&self) -> Option<StopReason> {
         let stopping = self.stopping.as_ref()?;
-        let local = self.is_drained() && self.reads.is_empty() && self.submitted <= self.applied;
-        let answered = local && !self.shared.is_forwarding();
-        let idle = answered && stopping.handover == Handover::Done;
-        (idle || stopping.until <= self.now).then(|| stopping.why.clone())
+
+        let has_local_work = !self.is_drained() || !self.reads.is_empty() || self.submitted > self.applied;
+        let has_requests = has_local_work || self.shared.is_forwarding();
+        let is_idle = !has_requests && stopping.handover == Handover::Done;
+        let is_out_of_time = stopping.until <= self.now;
+
+        if is_idle || is_out_of_time { Some(stopping.why.clone()) } else { None }
     }
 }

@@ -47,7 +47,7 @@ fn refused(shared: &Shared, from: NodeId, rejected: Rejected) {
     let node = shared.id();
     let group = shared.group;
     match rejected {
-        // No correct node sends such a thing.
+        // No correct node sends a malformed message.
         Rejected::Malformed(why) => warn!(%node, %group, %from, %why, "malformed message refused"),
         _ => debug!(%node, %group, %from, %rejected, "message refused"),
     }

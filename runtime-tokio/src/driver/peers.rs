@@ -9,11 +9,11 @@ impl Driver {
     /// On a leader, returns the peers that have responded within an election timeout.
     pub(super) fn live_peers(&self) -> Vec<NodeId> {
         let timeout = u64::try_from(self.raft.config().election_timeout.as_micros()).unwrap_or(u64::MAX);
-        let answers = |peer: &PeerStatus| {
+        let is_live = |peer: &PeerStatus| {
             // A new leader initializes `heard` at its election, but `match_index` only on a response.
             peer.match_index > Index(0) && self.now.since(peer.heard) < timeout
         };
-        self.raft.progress().filter(answers).map(|peer| peer.id).collect()
+        self.raft.progress().filter(is_live).map(|peer| peer.id).collect()
     }
 
     /// On a leader, returns whether the group survives fewer failures than it is meant to.
@@ -32,30 +32,40 @@ impl Driver {
     pub(super) fn receive(&mut self, from: NodeId, message: Message) {
         let shared = &self.shared;
         shared.meter.received(message.class());
-        if shared.host.verifier.fenced().is_none() {
-            self.rules
-                .receive(&mut self.raft, self.now, from, message, |notice| notices::handle(shared, notice));
+
+        // A node that is fenced for lost state takes no part in the protocol (decision 34).
+        if shared.host.verifier.fenced().is_some() {
+            return;
         }
+        self.rules.receive(&mut self.raft, self.now, from, message, |notice| notices::handle(shared, notice));
     }
 
     pub(super) fn receive_report(&mut self, from: NodeId, report: Report) {
         let shared = &self.shared;
+
+        // A node must not be handed leadership if it is stopping, or if its state may be wrong.
         let is_in_doubt = shared.guard.get().is_some_and(|guard| guard.is_in_doubt());
         let declines =
             self.stopping.is_some() || is_in_doubt || !shared.findings.divergences.borrow().is_empty();
 
-        if shared.host.verifier.fenced().is_none() {
-            self.rules.receive_report(&self.raft, self.now, (from, report), declines, |it| {
-                notices::handle(shared, it);
-            });
+        if shared.host.verifier.fenced().is_some() {
+            return;
         }
+        self.rules.receive_report(&self.raft, self.now, (from, report), declines, |notice| {
+            notices::handle(shared, notice);
+        });
     }
 
-    /// Must be called when no action is pending.
+    /// Raises the commit hint, and sends it to the store if that is due.
+    ///
+    /// Must be called when no action is pending, so that a hint never reaches the store ahead of the term in which
+    /// it was learned.
     pub(super) fn update_commit_hint(&mut self) {
-        if self.rules.screen().advance(&self.raft, self.now) {
+        let has_advanced = self.rules.screen().advance(&self.raft, self.now);
+        if has_advanced {
             self.shared.host.verifier.committed(self.shared.group);
         }
+
         let hint = self.rules.screen().take_due_hint(self.now);
         self.store_hint(hint);
     }
@@ -78,9 +88,13 @@ impl Driver {
     }
 
     pub(super) fn reachability_changed(&mut self, peer: NodeId, change: Reachability) {
-        if !matches!(change, Reachability::Reachable | Reachability::Silent) {
+        // A reconnect counts as a loss too, because the peer may have restarted.
+        let was_disconnected =
+            matches!(change, Reachability::Unreachable | Reachability::Ended | Reachability::Reconnected);
+        if was_disconnected {
             self.peer_unreachable(peer);
         }
+
         match change {
             Reachability::Unreachable => {}
             Reachability::Ended => self.rules.ended(&mut self.raft, self.now, peer),
@@ -93,6 +107,8 @@ impl Driver {
 
     fn peer_unreachable(&mut self, peer: NodeId) {
         self.rules.unreachable(&mut self.raft, self.now, peer);
+
+        // A stopping leader does not wait for a successor that it cannot reach.
         let handover = self.stopping.as_ref().map(|stopping| stopping.handover);
         if handover == Some(Handover::Running(Some(peer))) {
             self.step(Input::AbortTransfer);

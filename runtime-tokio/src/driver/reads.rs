@@ -27,20 +27,23 @@ impl Reads {
         if kind == ReadKind::Linearizable {
             self.outstanding = Some(token);
         }
+
         let map = if matches!(kind, ReadKind::AtLeast(_)) { &mut self.at_least } else { &mut self.waiting };
         map.insert(token, reads);
     }
 
     pub(super) fn remove(&mut self, token: Token) -> Option<ReadBatch> {
-        self.outstanding.take_if(|outstanding| *outstanding == token);
+        if self.outstanding == Some(token) {
+            self.outstanding = None;
+        }
+
         self.waiting.remove(&token).or_else(|| self.at_least.remove(&token))
     }
 
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = Box<dyn PendingRead>> {
-        mem::take(&mut self.waiting)
-            .into_values()
-            .chain(mem::take(&mut self.at_least).into_values())
-            .flatten()
+        let waiting = mem::take(&mut self.waiting);
+        let at_least = mem::take(&mut self.at_least);
+        waiting.into_values().chain(at_least.into_values()).flatten()
     }
 
     /// Drops the reads whose callers have gone, and returns the tokens to cancel in the core.
@@ -52,11 +55,15 @@ impl Reads {
             reads.retain(|read| !read.is_closed());
             !reads.is_empty()
         });
-        let unwanted = self.at_least.iter_mut().filter_map(|(token, reads)| {
+
+        let mut cancelled = Vec::new();
+        for (token, reads) in &mut self.at_least {
             reads.retain(|read| !read.is_closed());
-            reads.is_empty().then_some(*token)
-        });
-        unwanted.collect()
+            if reads.is_empty() {
+                cancelled.push(*token);
+            }
+        }
+        cancelled
     }
 
     pub(super) const fn has_read_index_request(&self) -> bool {

@@ -24,46 +24,60 @@ pub(crate) struct ShutdownGuard {
     /// The group's entry in the host's table.
     slot: Option<GroupSlot>,
     /// The host, if it was created for this node alone.
-    own: Option<Host>,
+    own_host: Option<Host>,
 }
 
 impl ShutdownGuard {
-    pub(crate) const fn new(shared: Arc<Shared>, slot: GroupSlot, own: Option<Host>) -> Self {
-        Self { shared, why: StopReason::Died, opened: false, slot: Some(slot), own }
+    pub(crate) const fn new(shared: Arc<Shared>, slot: GroupSlot, own_host: Option<Host>) -> Self {
+        Self { shared, why: StopReason::Died, opened: false, slot: Some(slot), own_host }
     }
 
     /// Starts routing the group's traffic to the node.
     pub(crate) fn open(&mut self) -> Result<(), SlotError> {
-        self.slot.as_ref().ok_or(SlotError::Closed)?.open(self.shared.clone())?;
+        let slot = self.slot.as_ref().ok_or(SlotError::Closed)?;
+        slot.open(self.shared.clone())?;
         self.opened = true;
         Ok(())
     }
 
     /// Routes the group's traffic to `handle` until the node opens.
     pub(super) fn route_to(&self, handle: Arc<dyn host::GroupHandle>) -> Result<(), SlotError> {
-        self.slot.as_ref().ok_or(SlotError::Closed)?.open(handle)
+        let slot = self.slot.as_ref().ok_or(SlotError::Closed)?;
+        slot.open(handle)
     }
 
+    /// Closes the inbox and publishes the stop reason. Only the first reason is kept and logged.
     pub(super) fn announce(&self) {
         let stopped = Stopped { why: self.why.clone() };
-        let (node, group, why) = (self.shared.id(), self.shared.group, &self.why);
         self.shared.inbox.close(&stopped);
         self.forget_leader();
-        let first = self.shared.stopped.send_if_modified(|known| {
-            let first = known.is_none();
-            let stopped = known.get_or_insert(stopped);
-            if first {
-                self.shared.recent.stop(stopped.clone());
-                if let Some(detector) = self.shared.detector.get() {
-                    detector.stop();
-                }
+
+        let is_first = self.shared.stopped.send_if_modified(|published| {
+            if published.is_some() {
+                return false;
             }
-            first
+
+            let stopped = published.insert(stopped);
+            self.shared.recent.stop(stopped.clone());
+            if let Some(detector) = self.shared.detector.get() {
+                detector.stop();
+            }
+            true
         });
         self.shared.on_stop.notify_waiters();
+
+        // A startup error is returned to the caller instead of logged.
+        if is_first && self.opened {
+            self.log_stop();
+        }
+    }
+
+    fn log_stop(&self) {
+        let node = self.shared.id();
+        let group = self.shared.group;
+        let why = &self.why;
+
         match why {
-            // A startup error is returned to the caller instead of logged.
-            _ if !first || !self.opened => {}
             StopReason::Shutdown | StopReason::Dropped => info!(%node, %group, %why, "stopped"),
             StopReason::Storage(_)
             | StopReason::Restore { .. }
@@ -78,27 +92,28 @@ impl ShutdownGuard {
     /// Publishes that the node neither leads nor knows a leader.
     fn forget_leader(&self) {
         let Shared { leadership, progress, leader_changed, .. } = &*self.shared;
-        let none = Leadership { leader: None, role: RoleKind::Follower, ..leadership.get() };
-        leadership.update(none);
-        progress.update(Progress { leadership: none, ..progress.get() });
+        let leaderless = Leadership { leader: None, role: RoleKind::Follower, ..leadership.get() };
+
+        leadership.update(leaderless);
+        progress.update(Progress { leadership: leaderless, ..progress.get() });
         leader_changed.notify_waiters();
     }
 
     /// Stops writes and deliveries for this incarnation.
     fn leave(&mut self) {
-        if let Some(slot) = self.slot.take() {
-            if let Some(queues) = self.shared.host.queues() {
-                drop(queues.writes.send(host::Job::Close { group: self.shared.group }));
-            }
-            // Free the slot last, so that the next incarnation's `Open` is queued behind the `Close`.
-            drop(slot);
+        let Some(slot) = self.slot.take() else { return };
+        if let Some(queues) = self.shared.host.queues() {
+            drop(queues.writes.send(host::Job::Close { group: self.shared.group }));
         }
+
+        // Free the slot last, so that the next incarnation's `Open` is queued behind the `Close`.
+        drop(slot);
     }
 
     /// Releases the group after its threads have ended, and closes the host if the node owns it.
     pub(super) async fn release(mut self) {
         self.leave();
-        if let Some(host) = self.own.take() {
+        if let Some(host) = self.own_host.take() {
             host.shared.close().await;
         }
     }

@@ -74,19 +74,22 @@ pub(crate) struct SnapshotManager {
     snapshot_bytes: u64,
     /// The size of the entries that were applied since the start.
     applied_bytes: u64,
-    /// Whether there has been a [`Cause::Large`].
+    /// Whether any snapshot so far had [`Cause::Large`], so that one may have been fetched from a follower.
     has_waited: bool,
-    /// Shared with the transfers in progress.
+    /// Whether the group lacks a voter, so that transfers should run faster. Shared with those in progress.
     is_urgent: Arc<AtomicBool>,
 }
 
 /// Why a snapshot is taken.
 enum Cause {
+    /// The policy, a repair or a refresh calls for it.
     Automatic,
-    /// It is automatic and of a large state, so it waits first. The receiver completes if it must give way to another.
+    /// An automatic snapshot of a large state, which first waits for this node's turn or for a follower's
+    /// snapshot (decision 59). The receiver completes if it must give way to another snapshot.
     Large(LargeSnapshot, oneshot::Receiver<()>),
+    /// A caller has asked for it, or a repair needs the whole state.
     Requested,
-    /// It is a marker at this position.
+    /// A marker at this position.
     Marker(Snapshot),
 }
 
@@ -124,13 +127,17 @@ impl SnapshotManager {
     ) -> Self {
         let snapshot = recovered.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.last.index);
         let log = SnapshotSchedule::new(recovered.base.index, snapshot, snapshot_bytes, recovered.applied);
+
         let mut rules = policy.rules();
-        let markers = shared.takes_checkpoints().then(|| {
+        let markers = if shared.takes_checkpoints() {
             Markers::adapt(&mut rules);
             let mut markers = Box::<Markers>::default();
             markers.published(snapshot_bytes);
-            markers
-        });
+            Some(markers)
+        } else {
+            None
+        };
+
         Self {
             policy: rules,
             markers,
@@ -171,6 +178,7 @@ impl SnapshotManager {
         &self.alive
     }
 
+    /// Records that entries up to `last`, of `bytes` in total, were sent to the apply worker.
     pub(super) fn submitted(&mut self, last: Index, bytes: usize) {
         self.compaction.log.submitted(last, bytes as u64);
         self.applied_bytes = self.applied_bytes.saturating_add(bytes as u64);
@@ -208,21 +216,26 @@ impl SnapshotManager {
 
     pub(super) fn event(&mut self, event: &Event, commit: Index) {
         // A snapshot in progress is older than the installed one.
-        if let (Event::Installed { .. }, Some(taking)) = (event, &mut self.taking) {
+        if let Event::Installed { .. } = event
+            && let Some(taking) = &mut self.taking
+        {
             taking.cancel.cancel();
             taking.waiting = None;
         }
+
         self.compaction.event(event, commit);
     }
 
     /// Returns when the next snapshot, checkpoint, repair or scrub is due.
     pub(super) fn wake_at(&self, now: Instant, applied: Index) -> Option<Instant> {
-        let waits = self.taking.is_none() && !self.unsupported;
-        let due = self.due_at(applied).filter(|_| waits);
-        let due = due.map(|due| Instant(u64::try_from(due.as_micros()).unwrap_or(u64::MAX)));
-        let checkpoint = self.markers.as_ref().and_then(|markers| markers.checkpoints.due_at(applied));
+        let can_start = self.taking.is_none() && !self.unsupported;
+        let snapshot_due = self.due_at(applied).filter(|_| can_start);
+        let snapshot_due =
+            snapshot_due.map(|due| Instant(u64::try_from(due.as_micros()).unwrap_or(u64::MAX)));
+        let checkpoint_due = self.markers.as_ref().and_then(|markers| markers.checkpoints.due_at(applied));
+
         // `poll` has already handled what is due now.
-        [due, checkpoint, self.repairs.repair_due(), self.repairs.scrub_due()]
+        [snapshot_due, checkpoint_due, self.repairs.repair_due(), self.repairs.scrub_due()]
             .into_iter()
             .flatten()
             .filter(|due| *due > now)
@@ -232,65 +245,105 @@ impl SnapshotManager {
     /// Cancels all snapshot work and fails the waiting callers.
     pub(super) fn stop(&mut self, stopped: &Stopped) {
         self.compaction.cancel_sends(|_| true);
-        let taking = self.taking.take().map(|mut taking| std::mem::take(&mut taking.requested));
-        for answer in taking.into_iter().flatten().chain(self.requested.drain(..)) {
+
+        let waiting = self.end_taking();
+        for answer in waiting.into_iter().chain(self.requested.drain(..)) {
             let _gone = answer.send(Err(stopped.clone().into()));
         }
     }
 
+    /// Drops the snapshot in progress, if any, and returns the callers that wait for it.
+    fn end_taking(&mut self) -> Vec<SnapshotResponder> {
+        let Some(mut taking) = self.taking.take() else { return Vec::new() };
+        std::mem::take(&mut taking.requested)
+    }
+
     /// Starts a scrub or a snapshot if one is due or was requested.
     pub(super) fn poll(&mut self, shared: &Arc<Shared>, raft: &Raft, now: Instant, applied: Index) {
-        if self.compaction.log.snapshot() > Index(0) {
+        if self.newest() > Index(0) {
             self.repairs.poll_scrub(now, shared, &self.store);
         }
+
         let elapsed = Duration::from_micros(now.0);
         if self.taking.is_some() {
-            return self.interrupt_wait(elapsed, applied);
+            self.interrupt_wait(elapsed, applied);
+            return;
         }
+
+        // No marker replaces a snapshot of the whole state while it is being sent, or between two attempts.
         let is_sending =
             self.compaction.is_sending() && self.markers.as_ref().is_some_and(|it| it.is_newest_full);
         if is_sending && self.rules().due_at(&self.compaction.log).is_none() {
-            // No marker replaces the snapshot while it is being sent, or between two attempts.
             self.compaction.log.attempted(elapsed, self.min_pause.max(RETRY * 5));
         }
-        if self.requested.is_empty() && self.is_in_doubt() {
+
+        // A state that may be wrong is stored only on request (decision 51).
+        let is_requested = !self.requested.is_empty();
+        if !is_requested && self.is_in_doubt() {
             return;
         }
-        let due = !self.unsupported && self.due_at(applied).is_some_and(|due| due <= elapsed);
-        let repair = !self.unsupported && self.repairs.repair_due().is_some_and(|due| due <= now);
-        let refresh = applied > self.compaction.log.snapshot() && std::mem::take(&mut self.refresh);
+
+        let is_due = !self.unsupported && self.due_at(applied).is_some_and(|due| due <= elapsed);
+        let is_repair_due = !self.unsupported && self.repairs.repair_due().is_some_and(|due| due <= now);
+        let is_refresh_due = self.refresh && applied > self.newest();
+        if is_refresh_due {
+            self.refresh = false;
+        }
+
+        let is_wanted = is_requested || is_due || is_repair_due || is_refresh_due;
+        if !is_wanted {
+            return;
+        }
+
         let mut waiting = None;
-        let cause = match &self.markers {
-            _ if !self.requested.is_empty() => Cause::Requested,
-            _ if !(due || repair || refresh) => return,
-            None => match self.large_snapshot(raft, applied).filter(|_| !refresh) {
-                Some(large) => {
-                    let (sender, ended) = oneshot::channel();
-                    waiting = Some(sender);
-                    Cause::Large(large, ended)
-                }
-                None => Cause::Automatic,
-            },
-            Some(markers) => {
-                match markers
-                    .position(raft)
-                    .map(|at| (at.last.index.cmp(&self.compaction.log.snapshot()), at))
-                {
-                    Some((Greater, at)) => Cause::Marker(at),
-                    Some((Equal, at)) if repair => Cause::Marker(at),
-                    // No marker can replace a damaged snapshot of the last entry.
-                    _ if repair && markers.checkpoints.durable() >= applied => Cause::Requested,
-                    _ => return,
-                }
-            }
+        let cause = if is_requested {
+            Cause::Requested
+        } else if let Some(markers) = &self.markers {
+            let Some(cause) = self.cause_with_markers(markers, raft, applied, is_repair_due) else { return };
+            cause
+        } else if let Some(large) = self.large_snapshot(raft, applied)
+            && !is_refresh_due
+        {
+            let (sender, interrupted) = oneshot::channel();
+            waiting = Some(sender);
+            Cause::Large(large, interrupted)
+        } else {
+            Cause::Automatic
         };
+
         self.compaction.log.attempted(elapsed, self.min_pause);
         self.take_snapshot(shared, cause, waiting);
     }
 
-    /// Returns how to spare the group an automatic snapshot, if the state is large and the snapshot can wait.
+    /// Returns what takes the place of an automatic snapshot for a state machine with checkpoints, or `None` if
+    /// nothing can yet.
+    fn cause_with_markers(
+        &self,
+        markers: &Markers,
+        raft: &Raft,
+        applied: Index,
+        is_repair: bool,
+    ) -> Option<Cause> {
+        if let Some(at) = markers.position(raft) {
+            // A store takes no second snapshot at an index, but a damaged one has been quarantined.
+            let is_newer = at.last.index > self.newest();
+            let replaces_damaged = is_repair && at.last.index == self.newest();
+            if is_newer || replaces_damaged {
+                return Some(Cause::Marker(at));
+            }
+        }
+
+        // No marker can replace a damaged snapshot of the last entry.
+        let needs_whole_state = is_repair && markers.checkpoints.durable() >= applied;
+        needs_whole_state.then_some(Cause::Requested)
+    }
+
+    /// Returns the plan for an automatic snapshot, if the state is large and the snapshot can wait (decision 59).
     fn large_snapshot(&self, raft: &Raft, applied: Index) -> Option<LargeSnapshot> {
-        let guard = self.guard.get().filter(|_| !self.is_pressing(applied))?;
+        let guard = self.guard.get()?;
+        if self.is_pressing(applied) {
+            return None;
+        }
 
         // Until there is a snapshot, only the log hints at the state's size.
         let bytes = if self.snapshot_bytes > 0 { self.snapshot_bytes } else { self.applied_bytes };
@@ -315,7 +368,7 @@ impl SnapshotManager {
 
         // A state in doubt may have to be replaced, and a group receives one snapshot at a time.
         let is_in_the_way = self.is_pressing(applied) || self.is_in_doubt();
-        if let Some(taking) = self.taking.as_mut().filter(|_| is_in_the_way) {
+        if is_in_the_way && let Some(taking) = &mut self.taking {
             taking.waiting = None;
             self.compaction.log.attempted(elapsed, Duration::ZERO);
         }
@@ -325,6 +378,7 @@ impl SnapshotManager {
         self.guard.get().is_some_and(|guard| guard.is_in_doubt())
     }
 
+    /// Returns whether the last entry that no replica should apply again is applied, but in no snapshot yet.
     fn has_obsolete_entries(&self, applied: Index) -> bool {
         (self.newest().next()..=applied).contains(&self.obsolete_through())
     }
@@ -342,34 +396,44 @@ impl SnapshotManager {
     /// Returns the rules that apply now.
     fn rules(&self) -> SnapshotRules {
         let mut rules = self.policy;
+
+        // No log is kept behind a snapshot while it has entries that no replica should apply again.
         if self.compaction.log.base() < self.obsolete_through() {
             rules.keep_entries = 0;
         }
+
+        // A disk that is nearly full holds less log for peers that lag (decision 58).
         if let Some(limit) = self.guard.get().and_then(|guard| guard.max_held_bytes()) {
             rules.hold_bytes = rules.hold_bytes.min(limit);
         }
 
-        let is_transferring = self.compaction.is_holding_log();
-        let markers = self.markers.as_ref().filter(|_| is_transferring);
-        markers.map_or(rules, |markers| markers.during_transfer(rules))
+        match &self.markers {
+            Some(markers) if self.compaction.is_holding_log() => markers.during_transfer(rules),
+            Some(_) | None => rules,
+        }
     }
 
     fn obsolete_through(&self) -> Index {
         self.guard.get().map_or(Index(0), |guard| guard.obsolete_through())
     }
 
+    /// Spawns the task that takes a snapshot. Its result arrives as [`SnapshotEvent::Taken`].
     fn take_snapshot(&mut self, shared: &Arc<Shared>, cause: Cause, waiting: Option<oneshot::Sender<()>>) {
         self.has_waited |= waiting.is_some();
+
         let cancel = Cancel::default();
         let answers = std::mem::take(&mut self.requested);
         self.taking = Some(Taking { cancel: cancel.clone(), requested: answers, waiting });
-        let (scheduler, store, alive) = (self.scheduler.clone(), self.store.clone(), self.alive.clone());
-        let newest = Newest {
-            index: self.compaction.log.snapshot(),
-            suspect: self.repairs.begin(),
-            may_be_fetched: self.has_waited,
-        };
-        let (runtime, shared) = (&shared.host.runtime, shared.clone());
+
+        let is_repair = self.repairs.begin();
+        let newest =
+            Newest { index: self.newest(), may_be_quarantined: is_repair, may_be_fetched: self.has_waited };
+
+        let scheduler = self.scheduler.clone();
+        let store = self.store.clone();
+        let alive = self.alive.clone();
+        let runtime = &shared.host.runtime;
+        let shared = shared.clone();
         drop(runtime.spawn(async move {
             let taken = freeze_and_write(&shared, cause, scheduler, store, newest, cancel, alive).await;
             shared.inbox.snapshot_event(SnapshotEvent::Taken(taken));
@@ -383,13 +447,17 @@ impl SnapshotManager {
         now: Instant,
         taken: &Result<Taken, SnapshotError>,
     ) -> Vec<SnapshotResponder> {
-        let (node, group) = (shared.id(), shared.group);
-        let waiting = self.taking.take().map(|mut taking| std::mem::take(&mut taking.requested));
-        if self.repairs.finish(now, taken.is_ok()) {
-            let written = matches!(taken, Ok(Taken { bytes: Some(_), .. }));
-            shared.report_repair(if written { RepairSource::Memory } else { RepairSource::Newer });
+        let node = shared.id();
+        let group = shared.group;
+        let waiting = self.end_taking();
+
+        let is_repaired = self.repairs.finish(now, taken.is_ok());
+        if is_repaired {
+            let is_new = matches!(taken, Ok(Taken { bytes: Some(_), .. }));
+            shared.report_repair(if is_new { RepairSource::Memory } else { RepairSource::Newer });
             self.compaction.check_again();
         }
+
         match taken {
             Ok(Taken { last, bytes: Some(bytes) }) => {
                 self.compaction.log.published(last.index, *bytes);
@@ -399,7 +467,9 @@ impl SnapshotManager {
                     // A peer may be about to fetch it.
                     self.compaction.log.attempted(Duration::from_micros(now.0), self.min_pause);
                 }
-                if self.markers.as_ref().is_none_or(|markers| markers.is_newest_full) {
+
+                let is_full = self.markers.as_ref().is_none_or(|markers| markers.is_newest_full);
+                if is_full {
                     info!(%node, %group, at = %last, bytes, "snapshot taken");
                 }
             }
@@ -419,7 +489,8 @@ impl SnapshotManager {
                 warn!(%node, %group, %error, "snapshot not taken");
             }
         }
-        waiting.unwrap_or_default()
+
+        waiting
     }
 
     /// Tells the transfers in progress whether they are urgent.
@@ -435,6 +506,7 @@ impl SnapshotManager {
         self.compaction.sent(id, arrived, commit);
     }
 
+    /// Records that the state machine was restored from an installed snapshot.
     pub(super) fn restored(&mut self, at: Index, bytes: u64) {
         self.compaction.log.restored(at, bytes);
         self.snapshot_bytes = bytes;
@@ -458,6 +530,7 @@ impl SnapshotManager {
         self.repairs.damaged(now, meter);
     }
 
+    /// Records that the node has started from before a damaged snapshot.
     pub(super) const fn fell_back(&mut self) {
         self.refresh = true;
     }
@@ -469,9 +542,11 @@ impl SnapshotManager {
     /// Returns whether something has changed that may allow more compaction, and clears that flag.
     pub(super) fn take_compaction_check(&mut self, raft: &Raft) -> bool {
         let obsolete = self.obsolete_through();
-        if std::mem::replace(&mut self.last_obsolete, obsolete) != obsolete {
+        if self.last_obsolete != obsolete {
+            self.last_obsolete = obsolete;
             self.compaction.check_again();
         }
+
         self.compaction.take_check(raft, &self.policy)
     }
 
@@ -485,6 +560,7 @@ impl SnapshotManager {
         if self.keep_log || self.repairs.is_damaged() {
             return None;
         }
+
         // An old copy of the state machine's storage may be behind a marker.
         let durable = self.checkpoints().map_or(applied, |checkpoints| checkpoints.durable());
         if !self.compaction.is_ready(applied.min(durable)) {
@@ -496,10 +572,12 @@ impl SnapshotManager {
             // Markers are frequent, and a peer that falls behind the log costs a copy of the whole state.
             let base = self.compaction.log.base();
             let positions = raft.progress().map(|peer| peer.match_index);
-            // A new leader does not know how far a peer is that has stopped.
+
+            // A new leader does not know the position of a peer that has stopped, so it keeps the whole log.
             let positions = positions.map(|at| if at == Index(0) { base } else { at });
             needed.extend(positions.filter(|at| *at >= base));
         }
+
         let rules = self.rules();
         Some(self.compaction.next_piece(&rules, needed))
     }
@@ -511,18 +589,23 @@ impl SnapshotManager {
             _ => Index(0),
         };
         let Some(connector) = self.connector.clone() else { return false };
-        let status = raft.status();
+
         // The log's base, now or after the pending compaction. A helper's snapshot may be older than this
         // node's, but not older than this.
+        let status = raft.status();
         let least = status.base.index.max(self.policy.base(&self.compaction.log, None));
+
+        // Prefer learners, which have the least work, and then the peers that lag least.
         let mut helpers: Vec<_> = status.peers.iter().collect();
         helpers.retain(|peer| peer.id != send.to && peer.mode == Mode::Replicate);
-        // Prefer learners, which have the least work, and then the peers that lag least.
         helpers.sort_by_key(|peer| {
             (status.membership.is_voter(peer.id), peer.inflight_bytes, std::cmp::Reverse(peer.match_index))
         });
+
+        // The core's snapshot may be a marker, and the peer needs the whole state.
         let full =
             self.markers.as_ref().map(|markers| markers.full_snapshot(shared, self.store.clone(), least));
+
         let mut outgoing = OutgoingSnapshot {
             scheduler: self.scheduler.clone(),
             meter: shared.meter.clone(),
@@ -537,22 +620,27 @@ impl SnapshotManager {
             may_send_own: self.guard.get().is_none_or(|guard| guard.may_send(at)),
             is_urgent: self.is_urgent.clone(),
         };
-        let (runtime, shared, id) = (&shared.host.runtime, shared.clone(), send.id);
+
+        let id = send.id;
+        let runtime = &shared.host.runtime;
+        let shared = shared.clone();
         let task = runtime.spawn(async move {
             if let Some(full) = full {
-                // The core's snapshot may be a marker.
                 match full.await {
                     Ok(snapshot) => outgoing.message.body = Body::InstallSnapshot { snapshot: Box::new(snapshot) },
                     Err(error) => {
                         info!(node = %outgoing.id, group = %outgoing.group, %error, "snapshot could not be sent");
                         sleep(RETRY).await;
-                        return shared.inbox.snapshot_event(SnapshotEvent::Sent { id, arrived: None });
+                        shared.inbox.snapshot_event(SnapshotEvent::Sent { id, arrived: None });
+                        return;
                     }
                 }
             }
+
             let arrived = outgoing.run().await.ok();
             shared.inbox.snapshot_event(SnapshotEvent::Sent { id, arrived });
         });
+
         self.compaction.sending(id, send.to, at.min(least), Transfer(task.abort_handle()));
         true
     }
@@ -567,8 +655,8 @@ const TIMEOUT_FACTOR: u32 = 20;
 /// The newest snapshot that the driver knows of.
 struct Newest {
     index: Index,
-    /// It may have been quarantined.
-    suspect: bool,
+    /// Set during a repair, when the store may no longer have it.
+    may_be_quarantined: bool,
     /// The store may have a later one from a follower.
     may_be_fetched: bool,
 }
@@ -583,23 +671,13 @@ async fn freeze_and_write(
     cancel: Cancel,
     alive: Alive,
 ) -> Result<Taken, SnapshotError> {
-    let failed = |why: String| SnapshotError::Failed { why };
-    let no_state = |error| match error {
-        ReadError::Stopped(stopped) => SnapshotError::Stopped(stopped),
-        ReadError::Overloaded { what } => SnapshotError::Overloaded { what },
-        ReadError::Behind { waited } => {
-            failed(format!("timed out after {waited:?} waiting for the state machine to freeze its state"))
-        }
-        ReadError::NoLeader { .. } | ReadError::Refused { .. } | ReadError::Panicked { .. } => {
-            failed(error.to_string())
-        }
-    };
+    // A large state first waits for this node's turn. A leader may get a follower's snapshot meanwhile.
     let cause = match cause {
-        Cause::Large(large, ended) => {
+        Cause::Large(large, interrupted) => {
             let fetched = tokio::select! {
                 biased;
                 stopped = shared.until_stopped() => return Err(stopped.into()),
-                _ = ended => return Err(SnapshotError::Superseded),
+                _ = interrupted => return Err(SnapshotError::Superseded),
                 fetched = large.wait_or_fetch(shared) => fetched,
             };
             if let Some(info) = fetched {
@@ -609,15 +687,17 @@ async fn freeze_and_write(
         }
         cause => cause,
     };
+
     if matches!(cause, Cause::Automatic) {
         // Wait for a lagging state machine before taking the permit, which other groups also need.
-        shared.read_internal(TIMEOUT_FACTOR, |_, _| ()).await.map_err(no_state)?;
+        shared.read_internal(TIMEOUT_FACTOR, |_, _| ()).await.map_err(freeze_error)?;
     }
     let permit = tokio::select! {
         biased;
         stopped = shared.until_stopped() => return Err(stopped.into()),
         permit = scheduler.taking.clone().acquire_owned() => permit.map_err(|closed| failed(closed.to_string()))?,
     };
+
     let is_marker = matches!(cause, Cause::Marker(_));
     let frozen = match cause {
         Cause::Requested => shared.freeze(Consistency::Stale).await,
@@ -625,21 +705,27 @@ async fn freeze_and_write(
         Cause::Automatic | Cause::Large(..) => shared.read_internal(1, Shared::freeze_now).await,
         Cause::Marker(at) => Ok(Some((at, Box::new(Marker) as Box<dyn Frozen>))),
     };
-    let (snapshot, frozen) = frozen.map_err(no_state)?.ok_or(SnapshotError::Unsupported)?;
+    let (snapshot, frozen) = frozen.map_err(freeze_error)?.ok_or(SnapshotError::Unsupported)?;
     let last = snapshot.last;
-    let mut lost = false;
-    if newest.suspect {
-        let (store, group) = (store.clone(), shared.group);
+
+    let mut is_newest_lost = false;
+    if newest.may_be_quarantined {
+        let store = store.clone();
+        let group = shared.group;
         let listed = blocking(&scheduler.runner, move || store.list(group)).await;
         let listed = listed.map_err(|error| failed(error.to_string()))?;
-        lost = newest.index > Index(0) && listed.iter().all(|info| info.snapshot.last.index != newest.index);
+        let is_listed = listed.iter().any(|info| info.snapshot.last.index == newest.index);
+        is_newest_lost = newest.index > Index(0) && !is_listed;
     }
     match last.index.cmp(&newest.index) {
         // A snapshot from the leader is installed but not restored yet, so the frozen state is obsolete.
         Less => return Err(SnapshotError::Superseded),
-        Equal if !lost => return Ok(Taken { last, bytes: None }),
+        // The store has this snapshot already.
+        Equal if !is_newest_lost => return Ok(Taken { last, bytes: None }),
         Equal | Greater => {}
     }
+
+    // The guard keeps a doubtful state from being stored (decision 51). A marker has no state.
     if !is_marker {
         tokio::select! {
             biased;
@@ -647,19 +733,27 @@ async fn freeze_and_write(
             approved = shared.approve_snapshot(last.index) => approved.map_err(failed)?,
         }
     }
+
     let frozen = match shared.guard.get() {
         Some(guard) => guard.leave_room(frozen),
         None => frozen,
     };
-    let (node, group, meter) = (shared.id(), shared.group, shared.meter.clone());
-    let (runner, cancelled) = (scheduler.runner.clone(), cancel.clone());
-    let here = runner.clone();
+
+    let node = shared.id();
+    let group = shared.group;
+    let meter = shared.meter.clone();
+    let cancelled = cancel.clone();
+    let runner = scheduler.runner.clone();
+    let work_runner = runner.clone();
     let work = move || {
         // Hold both until the frozen state is dropped.
-        let (_alive, _permit) = (alive, permit);
+        let _alive = alive;
+        let _permit = permit;
+
         let take = move || take(&scheduler, &*store, &meter, group, &snapshot, &*frozen, &cancelled);
-        here.at_low_priority(&format!("quorate-{node}-take"), take)
+        work_runner.at_low_priority(&format!("quorate-{node}-take"), take)
     };
+
     let began = tokio::time::Instant::now();
     let written = runner.blocking(work).await;
     *host::lock(&shared.writing_time) += began.elapsed();
@@ -679,4 +773,22 @@ async fn freeze_and_write(
         }
         Err(error) => Err(failed(error.to_string())),
     }
+}
+
+/// Explains why the state machine supplied no state for a snapshot.
+fn freeze_error(error: ReadError) -> SnapshotError {
+    match error {
+        ReadError::Stopped(stopped) => SnapshotError::Stopped(stopped),
+        ReadError::Overloaded { what } => SnapshotError::Overloaded { what },
+        ReadError::Behind { waited } => {
+            failed(format!("timed out after {waited:?} waiting for the state machine to freeze its state"))
+        }
+        ReadError::NoLeader { .. } | ReadError::Refused { .. } | ReadError::Panicked { .. } => {
+            failed(error.to_string())
+        }
+    }
+}
+
+const fn failed(why: String) -> SnapshotError {
+    SnapshotError::Failed { why }
 }

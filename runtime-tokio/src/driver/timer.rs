@@ -3,7 +3,7 @@
 use std::{
     future::Future,
     pin::Pin,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -36,9 +36,11 @@ impl Timer {
 
     /// Returns `Ready` when the timer fires.
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        if self.set_for.is_none() || self.sleep.as_mut().poll(context).is_pending() {
+        if self.set_for.is_none() {
             return Poll::Pending;
         }
+
+        ready!(self.sleep.as_mut().poll(context));
         self.set_for = None;
         Poll::Ready(())
     }

@@ -1,4 +1,4 @@
-//! The proposals that this node had appended when it lost leadership. The committed log tells what became of them.
+//! The proposals that this node had appended when it lost leadership. The committed log shows their outcome.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,7 @@ pub(super) struct Undecided(VecDeque<Responder>);
 
 impl Undecided {
     pub(super) fn add(&mut self, proposer: Responder) {
-        // A node that is cut off would otherwise keep them all.
+        // Drop proposers that have gone. A node that is cut off would otherwise keep them all.
         while self.0.front().is_some_and(Responder::is_closed) {
             self.0.pop_front();
         }
@@ -34,20 +34,25 @@ impl Undecided {
         }
 
         for entry in entries {
-            // The terms in a log never decrease.
+            // The terms in a log never decrease, so a proposal of an earlier term can no longer be committed.
             while self.0.front().is_some_and(|first| first.entry.term < entry.id.term)
                 && let Some(proposer) = self.0.pop_front()
             {
                 proposer.send(Err(Refusal::NotLeader(None)));
             }
-            if self.0.front().is_some_and(|first| first.entry == entry.id) {
-                waiting.extend(self.0.pop_front().map(|proposer| (entry.id.index, proposer)));
+
+            // An entry with the same index and term is the same entry (§5.3).
+            let is_committed = self.0.front().is_some_and(|first| first.entry == entry.id);
+            if is_committed && let Some(proposer) = self.0.pop_front() {
+                waiting.push((entry.id.index, proposer));
             }
         }
     }
 
-    /// Gives up, because this node is not going to see each entry.
+    /// Reports an unknown outcome to all proposers, because this node is not going to see each entry.
     pub(super) fn abandon(&mut self, why: &str) {
-        self.0.drain(..).for_each(|proposer| proposer.send(Err(Refusal::Unknown(why.into()))));
+        for proposer in self.0.drain(..) {
+            proposer.send(Err(Refusal::Unknown(why.into())));
+        }
     }
 }

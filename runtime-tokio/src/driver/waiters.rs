@@ -8,7 +8,9 @@ use quorate_core::{Token, Tokens};
 /// a map. Its length is bounded by the number of pending proposals.
 #[derive(Debug)]
 pub(crate) struct Waiters<W> {
+    /// The token of the first slot.
     first: u64,
+    /// A slot whose waiter was taken stays, empty, until all earlier ones are empty too.
     slots: VecDeque<Option<W>>,
 }
 
@@ -34,12 +36,13 @@ impl<W> Waiters<W> {
     /// Removes the waiters for `tokens` and passes each to `each` with its offset in `tokens`. Skips missing
     /// ones.
     pub(crate) fn take(&mut self, tokens: Tokens, mut each: impl FnMut(u64, W)) {
-        for (place, token) in tokens.iter().enumerate() {
-            let Some(at) = token.0.checked_sub(self.first) else { continue };
-            let slot = usize::try_from(at).ok().and_then(|at| self.slots.get_mut(at));
+        for (offset, token) in tokens.iter().enumerate() {
+            let Some(position) = token.0.checked_sub(self.first) else { continue };
+            let slot = usize::try_from(position).ok().and_then(|position| self.slots.get_mut(position));
             if let Some(waiter) = slot.and_then(Option::take) {
-                each(place as u64, waiter);
+                each(offset as u64, waiter);
             }
+
             while let Some(None) = self.slots.front() {
                 self.slots.pop_front();
                 self.first += 1;

@@ -20,7 +20,7 @@ use crate::{
 
 /// A state machine that is behind what the driver knows it to have applied.
 pub(super) struct Rewound {
-    /// The entry at which it is back.
+    /// The index that it had applied before. The rewind ends when it gets there again.
     to: Index,
     /// It has gone back to its own snapshot, so other replicas have seen its hashes already.
     is_own: bool,
@@ -37,21 +37,26 @@ impl Applier {
         jobs: &mut VecDeque<Job>,
     ) -> ControlFlow<()> {
         match step {
-            Rewind::Restore(reader) => self.go_back_to_peers(reader)?,
+            Rewind::Restore(reader) => self.restore_fetched(reader)?,
             Rewind::Own(at, source) => self.go_back(*at, source, None)?,
             Rewind::Replay(entries) => self.replay(&entries)?,
         }
         self.unflushed = true;
 
         let applied = self.at.last.index;
-        if let Some(Rewound { deferred, .. }) = self.rewound.take_if(|rewound| rewound.to <= applied) {
-            deferred.into_iter().rev().for_each(|job| jobs.push_front(job));
+        if let Some(finished) = self.rewound.take_if(|rewound| rewound.to <= applied) {
+            for job in finished.deferred.into_iter().rev() {
+                jobs.push_front(job);
+            }
         }
-        let _gone = answer.send(self.rewound.as_ref().map(|rewound| applied.next()..=rewound.to));
+
+        let needed = self.rewound.as_ref().map(|rewound| applied.next()..=rewound.to);
+        let _gone = answer.send(needed);
         ControlFlow::Continue(())
     }
 
-    fn go_back_to_peers(&mut self, reader: Box<dyn AnyReader>) -> ControlFlow<()> {
+    /// Goes back to a snapshot that was fetched from a peer.
+    fn restore_fetched(&mut self, reader: Box<dyn AnyReader>) -> ControlFlow<()> {
         // A new checkpointer also saves the state at the position of the last checkpoint again.
         if let Some(checkpointer) = self.checkpointer.take() {
             checkpointer.cancel();
@@ -65,7 +70,8 @@ impl Applier {
         ControlFlow::Continue(())
     }
 
-    /// Restores the state at `snapshot`, of which `fetched` bytes have come from a peer, if any.
+    /// Restores the state at `snapshot`. `fetched` is its size if it came from a peer, and `None` if it is this
+    /// node's own.
     fn go_back(
         &mut self,
         snapshot: Snapshot,
@@ -79,9 +85,11 @@ impl Applier {
 
         let meter = self.shared.meter.snapshot(SnapshotKind::Restored, fetched);
         if let Err(error) = self.restore_from(Metered { source, meter }) {
-            self.shared.inbox.stop(StopReason::Restore { at: snapshot.last, message: chain(&*error).into() });
+            let message = chain(&*error).into();
+            self.shared.inbox.stop(StopReason::Restore { at: snapshot.last, message });
             return ControlFlow::Break(());
         }
+
         self.at = snapshot;
         ControlFlow::Continue(())
     }
@@ -92,15 +100,17 @@ impl Applier {
         let is_own = rewound.as_ref().is_none_or(|it| it.is_own);
         let detector = shared.detector.get().filter(|_| !is_own);
 
-        // The driver's requests are deferred, and all that was written during the transfer must be replayed.
+        // The replay covers all that was written during the transfer, and the driver's requests for checkpoints
+        // are deferred meanwhile. So the worker begins its own.
         let takes_checkpoints = shared.takes_checkpoints() && !is_own;
         let mut checkpointer = takes_checkpoints.then(|| checkpointer.get_or_insert_default());
-        let before_entry = |machine: &mut AnyMachine, at| {
-            checkpointer.as_mut().map_or(Ok(()), |it| it.begin_if_overdue(machine, at, shared, alive))
+        let before_entry = |machine: &mut AnyMachine, at| match &mut checkpointer {
+            Some(checkpointer) => checkpointer.begin_if_overdue(machine, at, shared, alive),
+            None => Ok(()),
         };
 
-        let mut nobody = Vec::new().into_iter().peekable();
-        let replay = || apply(machine, entries, &mut nobody, quit, at, detector, before_entry);
+        let mut no_proposers = Vec::new().into_iter().peekable();
+        let replay = || apply(machine, entries, &mut no_proposers, quit, at, detector, before_entry);
 
         match catch_unwind(AssertUnwindSafe(replay)).unwrap_or_else(|panic| Err(panicked(&*panic))) {
             Ok(Some(_)) => ControlFlow::Continue(()),

@@ -61,22 +61,28 @@ impl Fetcher {
         let membership = recovered.memberships.last().map_or(&recovered.base_membership, |(_, last)| last);
         let peers =
             Mutex::new(membership.members().iter().copied().filter(|id| *id != shared.id()).collect());
+
         // The store would refuse a snapshot from before its marker.
         let base = recovered.snapshot.as_ref().map_or(recovered.base, |marker| marker.last);
         let term = recovered.hard_state.term;
+
         let (streams, incoming) = mpsc::channel(BACKLOG);
-        (Arc::new(Self { shared, base, term, peers, streams, stop: watch::Sender::new(None) }), incoming)
+        let fetcher = Self { shared, base, term, peers, streams, stop: watch::Sender::new(None) };
+        (Arc::new(fetcher), incoming)
     }
 
     /// Completes when the host shuts down or fails the group.
     pub(super) async fn stopped(&self) -> StartError {
         let mut stop = self.stop.subscribe();
-        match stop.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()) {
+        let why = stop.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
+
+        match why {
             Some(StopReason::Shutdown) | None => StartError::HostClosed,
-            // The caller can tell lost state by the error's type.
-            Some(why) => StartError::Store(
-                self.shared.host.verifier.fenced().map_or(why.to_string().into(), Into::into),
-            ),
+            Some(why) => match self.shared.host.verifier.fenced() {
+                // The caller can tell lost state by the error's type.
+                Some(mismatch) => StartError::Store(mismatch.into()),
+                None => StartError::Store(why.to_string().into()),
+            },
         }
     }
 
@@ -94,6 +100,8 @@ impl Fetcher {
             connector: connector.ok_or("there is no other member")?,
         });
         warn!(node = %host.id, %group, base = %self.base, "no intact snapshot; fetching one from a peer");
+
+        // A peer sends its snapshot on a stream of its own, so incoming streams are served while asking.
         let mut serving = JoinSet::new();
         let mut asking = std::pin::pin!(self.ask_until_timeout(&context));
         let fetched = loop {
@@ -107,45 +115,61 @@ impl Fetcher {
                 }
             }
         };
+
         serving.shutdown().await;
         fetched
     }
 
+    /// Asks all peers in rounds, until one supplies a snapshot or none has been busy for the stall timeout.
     async fn ask_until_timeout(&self, context: &ServeContext) -> Result<(NodeId, Snapshot), String> {
         let relay = Frame::Relay { target: context.id, least: self.base.index, term: ANY_TERM };
         let prepare = Frame::Prepare { base: self.base, term: self.term };
+
         // Peers of a release without `Prepare` log a warning for each one, so they get only one.
         let mut outdated = BTreeSet::new();
-        let mut since = Instant::now();
+        let mut waiting_since = Instant::now();
         loop {
             // Checked before the round, so that a long transfer that breaks is resumed at least once.
-            let expired = since.elapsed() >= context.scheduler.limits.stall_timeout;
+            let has_expired = waiting_since.elapsed() >= context.scheduler.limits.stall_timeout;
+
+            // Ask for a snapshot that a peer has already.
             let mut errors = BTreeMap::new();
             let peers = lock(&self.peers).clone();
             for peer in peers {
                 match self.ask(context, peer, &relay).await {
                     Ok(snapshot) => return Ok((peer, snapshot)),
-                    Err(error) => errors.insert(peer, error),
-                };
-            }
-            for (peer, error) in &mut errors {
-                if is_refusal(error, Reason::None) && !outdated.contains(peer) {
-                    match self.ask(context, *peer, &prepare).await {
-                        Ok(snapshot) => return Ok((*peer, snapshot)),
-                        Err(latest) if is_refusal(&latest, Reason::Unreadable) => {
-                            outdated.insert(*peer);
-                        }
-                        Err(latest) => *error = latest,
+                    Err(error) => {
+                        errors.insert(peer, error);
                     }
                 }
             }
-            if errors.values().any(|error| is_refusal(error, Reason::Busy)) {
-                since = Instant::now();
-            } else if expired {
+
+            // Ask the peers that have none to take one.
+            for (peer, error) in &mut errors {
+                let can_prepare = is_refusal(error, Reason::None) && !outdated.contains(peer);
+                if !can_prepare {
+                    continue;
+                }
+
+                match self.ask(context, *peer, &prepare).await {
+                    Ok(snapshot) => return Ok((*peer, snapshot)),
+                    Err(latest) if is_refusal(&latest, Reason::Unreadable) => {
+                        outdated.insert(*peer);
+                    }
+                    Err(latest) => *error = latest,
+                }
+            }
+
+            // A busy peer may supply a snapshot later, so the timeout starts again.
+            let is_any_busy = errors.values().any(|error| is_refusal(error, Reason::Busy));
+            if is_any_busy {
+                waiting_since = Instant::now();
+            } else if has_expired {
                 let errors: Vec<_> =
                     errors.iter().map(|(peer, error)| format!("node {peer}: {error}")).collect();
                 return Err(errors.join("; "));
             }
+
             sleep(PAUSE).await;
         }
     }

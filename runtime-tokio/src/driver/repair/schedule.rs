@@ -63,12 +63,21 @@ impl Repairs {
 
     /// Notes that a snapshot is being taken. Returns whether it is an attempt at a repair.
     pub(crate) fn begin(&mut self) -> bool {
-        self.damage.as_mut().and_then(|damage| damage.due.take()).is_some()
+        let Some(damage) = &mut self.damage else { return false };
+        let was_due = damage.due.is_some();
+        damage.due = None;
+        was_due
     }
 
     /// Notes the outcome of taking a snapshot. Returns whether that completed a repair.
     pub(crate) fn finish(&mut self, now: Instant, succeeded: bool) -> bool {
-        let Some(damage) = self.damage.as_mut().filter(|damage| damage.due.is_none()) else { return false };
+        let Some(damage) = &mut self.damage else { return false };
+
+        // A snapshot that began before the latest quarantine is no attempt at a repair.
+        if damage.due.is_some() {
+            return false;
+        }
+
         if succeeded {
             self.damage = None;
         } else {
@@ -93,13 +102,16 @@ impl Repairs {
                 self.scrub = Scrub::Due(now.plus(pause.max(1)));
             }
             Scrub::Due(at) if at <= now => {
-                let (runtime, shared, store) = (&shared.host.runtime, shared.clone(), store.clone());
+                let runtime = &shared.host.runtime;
+                let shared = shared.clone();
+                let store = store.clone();
                 let task = runtime.spawn(async move {
                     if let Err(error) = scrub(&shared.host.scheduler, &store, shared.group).await {
                         warn!(node = %shared.id(), group = %shared.group, %error, "scrub could not read a snapshot");
                     }
                     shared.inbox.snapshot_event(SnapshotEvent::Scrubbed);
                 });
+
                 self.scrub = Scrub::Running(task.abort_handle());
             }
             Scrub::Unscheduled | Scrub::Due(_) | Scrub::Running(_) => {}

@@ -18,7 +18,7 @@ use crate::{
     types::error::StartError,
 };
 
-/// A disk that damages this many fetched snapshots in a row is given up on.
+/// The start fails once the disk has damaged this many fetched snapshots in a row.
 const MAX_FETCHES: usize = 3;
 
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +35,7 @@ struct Unrepairable {
     what: &'static str,
 }
 
-/// The damage if the state machine needs a snapshot, and the store has only a marker.
+/// Describes the damage when the state machine needs a snapshot, but the store has only a marker.
 const LOST_STATE: &str = "the state machine's own storage is missing, damaged or older than the log";
 
 impl Shared {
@@ -49,50 +49,79 @@ impl Shared {
         let (answer, applied) = oneshot::channel();
         drop(jobs.send(apply::Job::Applied(answer)));
         let applied = applied.await.unwrap_or_else(|_| Err("the state machine panicked".into()));
+
         let at = recovered.snapshot.as_ref().map_or(recovered.base, |snapshot| snapshot.last);
         let applied = applied.map_err(|source| StartError::Restore { at, source })?.index;
 
-        let (mut damaged, mut fetches) = (Vec::new(), 0);
+        let mut damaged = Vec::new();
+        let mut fetches = 0;
         loop {
             // A state machine with its own storage may not need the snapshot. Any other cannot be reused
             // after a failed restore, so the snapshot is verified first.
-            let restores = applied == Index(0) || applied < recovered.base.index;
+            let must_restore = applied == Index(0) || applied < recovered.base.index;
             let last = recovered.snapshot.as_ref().map(|snapshot| snapshot.last);
-            let reader = self.open_checked(last, restores, &mut damaged).await?;
+            let reader = self.open_checked(last, must_restore, &mut damaged).await?;
+
+            // A marker without its state counts as a damaged snapshot (decision 46).
+            let is_log_complete = recovered.base == LogId::ZERO;
             let is_marker =
                 self.takes_checkpoints() && reader.as_ref().is_some_and(|it| it.info().is_marker());
-            let is_lost = is_marker && restores && recovered.base != LogId::ZERO;
-            damaged.extend(last.filter(|_| is_lost).map(|last| (last, LOST_STATE.to_owned())));
-            if reader.is_none() && last.is_some() {
+            let is_state_lost = is_marker && must_restore && !is_log_complete;
+            if is_state_lost && let Some(last) = last {
+                damaged.push((last, LOST_STATE.to_owned()));
+            }
+
+            // The snapshot is damaged or gone. Recover again, to see which one the store has now.
+            if reader.is_none()
+                && let Some(at) = last
+            {
                 *recovered = self.reopen(self.clone()).await?.recovered;
+
                 // A concurrent check may have quarantined the snapshot, but then it is not recovered again.
-                let again = recovered.snapshot.as_ref().map(|it| it.last).filter(|at| Some(*at) == last);
-                if let Some(at) = again.filter(|at| damaged.iter().all(|(other, _)| other != at)) {
+                let is_recovered_again = recovered.snapshot.as_ref().is_some_and(|it| it.last == at);
+                let is_known_damaged = damaged.iter().any(|(other, _)| *other == at);
+                if is_recovered_again && !is_known_damaged {
                     return Err(StartError::NoSnapshot { at });
                 }
-            } else if (reader.is_some() && !is_lost) || recovered.base == LogId::ZERO {
+                continue;
+            }
+
+            let is_usable = reader.is_some() && !is_state_lost;
+            if is_usable || is_log_complete {
                 let from = last.map_or(Index(0), |last| last.index);
-                if fetches > 0 {
-                    self.report_repair(RepairSource::Peer);
-                } else if damaged.iter().any(|(at, _)| at.index > from) {
-                    self.report_repair(RepairSource::Log);
-                    self.inbox.snapshot_event(SnapshotEvent::FellBack);
-                } else if !damaged.is_empty() {
-                    self.report_repair(RepairSource::Newer);
-                }
+                self.report_startup_repair(from, fetches, &damaged);
                 return Ok(reader);
-            } else if !restores {
+            }
+
+            // The state machine has its state, so the running node can write a new snapshot from that.
+            if !must_restore {
                 recovered.snapshot = Some(base_of(recovered));
                 self.inbox.snapshot_event(SnapshotEvent::Damaged);
                 return Ok(None);
-            } else if fetches == MAX_FETCHES {
+            }
+
+            if fetches == MAX_FETCHES {
                 let reason = "every fetched copy was damaged too; move the directory to a healthy disk";
                 return Err(unrepairable(recovered, &damaged, reason.to_owned()));
-            } else {
-                fetches += 1;
-                self.replace_from_peer(recovered, guard, &mut damaged).await?;
-                *recovered = self.reopen(self.clone()).await?.recovered;
             }
+
+            fetches += 1;
+            self.replace_from_peer(recovered, guard, &mut damaged).await?;
+            *recovered = self.reopen(self.clone()).await?.recovered;
+        }
+    }
+
+    /// Reports what has replaced a damaged snapshot, if anything, for a node that starts from the index `from`.
+    fn report_startup_repair(&self, from: Index, fetches: usize, damaged: &[(LogId, String)]) {
+        let has_fallen_back = damaged.iter().any(|(at, _)| at.index > from);
+
+        if fetches > 0 {
+            self.report_repair(RepairSource::Peer);
+        } else if has_fallen_back {
+            self.report_repair(RepairSource::Log);
+            self.inbox.snapshot_event(SnapshotEvent::FellBack);
+        } else if !damaged.is_empty() {
+            self.report_repair(RepairSource::Newer);
         }
     }
 
@@ -103,27 +132,37 @@ impl Shared {
         verify: bool,
         damaged: &mut Vec<(LogId, String)>,
     ) -> Result<Option<Box<dyn AnyReader>>, StartError> {
-        let (store, group) = (self.host.queues().ok_or(StartError::HostClosed)?.snapshots, self.group);
+        let store = self.host.queues().ok_or(StartError::HostClosed)?.snapshots;
+        let group = self.group;
         let check = move || {
             // Verify before opening, because a reader would outlive a quarantine by a concurrent check.
             let mut found = store.quarantine_damaged(group, last.filter(|_| verify))?;
-            let opened = last.map_or(Ok(None), |last| store.open(group, last));
+            let opened = match last {
+                Some(last) => store.open(group, last),
+                None => Ok(None),
+            };
             if opened.is_err() {
                 found.extend(store.quarantine_damaged(group, last)?);
             }
             Ok::<_, StoreError>((opened, found))
         };
+
         let checked = self.host.runner.blocking(check).await.map_err(|_| StartError::StorePanicked)?;
-        self.host.queues().ok_or(StartError::HostClosed)?;
+        if self.host.queues().is_none() {
+            return Err(StartError::HostClosed);
+        }
         let (opened, found) = checked.map_err(StartError::Store)?;
-        let intact = last.filter(|last| found.iter().all(|(at, _)| at != last));
+
+        let is_intact = last.is_some_and(|last| found.iter().all(|(at, _)| *at != last));
         for (at, reason) in &found {
             self.report_damage(*at, reason);
         }
         damaged.extend(found);
-        intact.map_or(Ok(None), |_| opened.map_err(StartError::Store))
+
+        if is_intact { opened.map_err(StartError::Store) } else { Ok(None) }
     }
 
+    /// Fetches a snapshot from a peer, and installs it unless the stored copy is damaged too.
     async fn replace_from_peer(
         self: &Arc<Self>,
         recovered: &Recovered,
@@ -145,9 +184,12 @@ impl Shared {
             fetched = fetcher.fetch(streams) => fetched,
         };
         let (peer, snapshot) = fetched.map_err(|reason| unrepairable(recovered, damaged, reason))?;
-        if self.open_checked(Some(snapshot.last), true, damaged).await?.is_some() {
+
+        let is_intact = self.open_checked(Some(snapshot.last), true, damaged).await?.is_some();
+        if is_intact {
             // Receipts of this incarnation go to the fetcher, which drops them.
             let Open { mut recovered, commit_hint } = self.reopen(fetcher).await?;
+
             // The core treats applied entries as committed, and refuses a snapshot that contradicts them.
             recovered.applied = recovered.applied.max(commit_hint);
             self.install(recovered, peer, snapshot)?;
@@ -156,14 +198,17 @@ impl Shared {
     }
 
     /// Queues the writes that make `snapshot` part of the log. A temporary core applies Raft's
-    /// InstallSnapshot rule: a log that contains the snapshot's last entry is kept, and any other is replaced.
-    /// The core's messages are discarded.
+    /// InstallSnapshot rule (§7): a log that contains the snapshot's last entry is kept, and any other is
+    /// replaced. The core's messages are discarded.
     fn install(&self, mut recovered: Recovered, from: NodeId, snapshot: Snapshot) -> Result<(), StartError> {
-        let (at, term) = (snapshot.last, recovered.hard_state.term.max(snapshot.last.term));
+        let at = snapshot.last;
+        let term = recovered.hard_state.term.max(at.term);
+
         recovered.snapshot = Some(base_of(&recovered));
         let mut config = Config::new(self.id());
         config.group = self.group;
         let mut raft = Raft::new(config, recovered, Instant(0))?;
+
         let message = Message { term, body: Body::InstallSnapshot { snapshot: Box::new(snapshot) } };
         raft.step(Instant(0), Input::Receive { from, message }).map_err(|rejected| {
             let text = format!(
@@ -172,10 +217,13 @@ impl Shared {
             );
             StartError::Store(text.into())
         })?;
-        raft.drain().try_for_each(|action| match action {
-            Action::Write(write) => self.submit(Job::Write(write, None)),
-            _ => Ok(()),
-        })
+
+        for action in raft.drain() {
+            if let Action::Write(write) = action {
+                self.submit(Job::Write(write, None))?;
+            }
+        }
+        Ok(())
     }
 
     /// Recovers the group again, after all queued writes are durable.
@@ -186,7 +234,8 @@ impl Shared {
     }
 
     fn submit(&self, job: Job) -> Result<(), StartError> {
-        self.host.queues().and_then(|queues| queues.writes.send(job).ok()).ok_or(StartError::HostClosed)
+        let queues = self.host.queues().ok_or(StartError::HostClosed)?;
+        queues.writes.send(job).map_err(|_| StartError::HostClosed)
     }
 }
 
