@@ -397,7 +397,7 @@ impl SnapshotManager {
     fn rules(&self) -> SnapshotRules {
         let mut rules = self.policy;
 
-        // No log is kept behind a snapshot while it has entries that no replica should apply again.
+        // No entries are kept behind a snapshot while the log has any that no replica should apply again.
         if self.compaction.log.base() < self.obsolete_through() {
             rules.keep_entries = 0;
         }
@@ -573,7 +573,7 @@ impl SnapshotManager {
             let base = self.compaction.log.base();
             let positions = raft.progress().map(|peer| peer.match_index);
 
-            // A new leader does not know the position of a peer that has stopped, so it keeps the whole log.
+            // A new leader does not know the position of a peer that has stopped, so it assumes the base.
             let positions = positions.map(|at| if at == Index(0) { base } else { at });
             needed.extend(positions.filter(|at| *at >= base));
         }
