@@ -1,22 +1,17 @@
 //! A durable, secure Raft cluster for your own state machine.
 //!
-//! Implement [`Service`](service::Service) for a serde type, and start it with [`open`] (one node) or [`builder()`] (a
-//! cluster).
+//! Implement [`App`] for a serde type, and start it with [`open`] (one node) or [`builder()`] (a cluster).
 //!
 //! ```
-//! use quorate::service::{Context, Service};
-//!
 //! #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
 //! struct Counter(u64);
 //!
-//! impl Service for Counter {
+//! impl quorate::App for Counter {
 //!     type Command = u64;
 //!     type Reply = u64;
-//!     type Event = u64;
 //!
-//!     fn apply(&mut self, amount: u64, cx: &mut Context<Self>) -> u64 {
+//!     fn apply(&mut self, amount: u64) -> u64 {
 //!         self.0 = self.0.saturating_add(amount);
-//!         cx.emit(self.0);
 //!         self.0
 //!     }
 //! }
@@ -25,20 +20,29 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir()?;
 //! let node = quorate::open(dir.path(), Counter::default()).await?;
-//! let mut totals = node.subscribe();
 //! assert_eq!(node.propose(5).await?, 5);
 //! assert_eq!(node.read(|counter| counter.0).await?, 5);
-//! assert_eq!(totals.next().await, Some(Ok(5)));
 //! node.shutdown().await;
 //! # Ok(())
 //! # }
 //! ```
 //!
+//! # Which trait
+//!
+//! Start with `App`. Its rules for determinism and upgrades hold for all five.
+//!
+//! | Trait | Use it if the state | Time, random numbers, timers and events | Start it with |
+//! | --- | --- | --- | --- |
+//! | [`App`] | Is a serde value that fits in memory | No | [`Builder::start`] |
+//! | [`Service`](service::Service) | Is such a value, and needs a [`Context`](service::Context) | Yes | [`Builder::start`] |
+//! | [`TableApp`](tables::TableApp) | Is too large to hold or clone in memory, or needs indexes or transactions | No | [`Builder::start_tables`] |
+//! | [`TableService`](tables::TableService) | Is in such tables, and needs a `Context` | Yes | [`Builder::start_tables`] |
+//! | [`Engine`](engine::Engine) | Lives in a database of your own, such as SQLite | Yes | [`Builder::start_engine`] |
+//!
+//! # Common tasks
+//!
 //! | To | See |
 //! | --- | --- |
-//! | Read the time, draw random numbers, set durable timers, emit events | [`Context`](service::Context) |
-//! | Do without those, and learn the rules for every state | [`App`] |
-//! | Keep a state that is larger than memory on disk | [`tables`], or [`engine`] for your own database |
 //! | Follow the events, from a consistent read | [`Node::subscribe_from`] |
 //! | Let clients retry a request safely | [`Node::propose_once`] |
 //! | Call a webhook or send mail, at least once | [`outbox`] |

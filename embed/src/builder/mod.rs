@@ -76,6 +76,20 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
 
 /// Configures and starts a node. The same settings serve for its first start, every restart, and a start after
 /// its data was lost. Invalid settings are reported by the call that starts it.
+///
+/// This is the first node of three. The others differ only in the address that they advertise.
+///
+/// ```no_run
+#[doc = include_str!("../doctest_prelude.txt")]
+/// let node = quorate::builder("/var/lib/counter")
+///     .advertise("a:7000")
+///     .peers(["a:7000", "b:7000", "c:7000"])
+///     .secret(std::env::var("SECRET")?)
+///     .start(Counter::default())
+///     .await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 #[must_use = "a builder starts nothing before `start` is called"]
 pub struct Builder {
@@ -170,6 +184,20 @@ impl Builder {
     }
 
     /// Keeps an empty node from forming a new cluster. It waits until it can join one.
+    ///
+    /// ```no_run
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// // A replacement for a dead machine lists the running members.
+    /// let node = quorate::builder("/var/lib/counter")
+    ///     .advertise("d:7000")
+    ///     .peers(["a:7000", "b:7000"])
+    ///     .secret(std::env::var("SECRET")?)
+    ///     .join_only(true)
+    ///     .start(Counter::default())
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub const fn join_only(mut self, join_only: bool) -> Self {
         self.join_only = join_only;
         self
@@ -308,6 +336,17 @@ impl Builder {
     /// The files are named `quorate-CLUSTER-NODE-TIME.backup`. The oldest is deleted only after a new one has been
     /// verified, and no other file ever is, so nodes can share the directory. A failure is logged, shown in the
     /// [status](crate::Status::problem), and retried within a minute.
+    ///
+    /// ```
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// # let backup_dir = dir.join("backups");
+    /// # let dir = dir.join("node");
+    /// let hour = std::time::Duration::from_secs(3600);
+    /// let node = quorate::builder(dir).backups(backup_dir, hour, 24).start(Counter::default()).await?;
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn backups(mut self, dir: impl Into<PathBuf>, interval: Duration, keep: usize) -> Self {
         self.backups = Some(Schedule { dir: dir.into(), interval, keep });
         self
@@ -324,7 +363,8 @@ impl Builder {
     }
 
     /// Starts from the [backup](Node::backup) in `file`, as a new cluster with a new id. First stop the old cluster's
-    /// nodes and move their directories away; one of them may hold the backup. Set this on one node, and the others join it; or on all, with the same file.
+    /// nodes and move their directories away; one of them may hold the backup. Set this on one node, and the others
+    /// join it; or on all, with the same file.
     ///
     /// | The node has | It does |
     /// | --- | --- |
@@ -335,12 +375,41 @@ impl Builder {
     /// | no data, and a peer that does not answer | waits, and logs why |
     ///
     /// Remove the setting once the cluster runs, because every start reads the file.
+    ///
+    /// ```
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// # let file = dir.join("monday.backup");
+    /// # let empty_dir = dir.join("new");
+    /// # let old = quorate::open(dir.join("old"), Counter::default()).await?;
+    /// old.propose(5).await?;
+    /// old.backup(&file).await?;
+    /// old.shutdown().await;
+    ///
+    /// let node = quorate::builder(empty_dir).restore(file).start(Counter::default()).await?;
+    /// assert_eq!(node.read(|counter| counter.0).await?, 5);
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn restore(mut self, file: impl Into<PathBuf>) -> Self {
         self.restore = Some(file.into());
         self
     }
 
     /// Returns a handle that reports the node's readiness and status, also while [`start`](Builder::start) waits.
+    ///
+    /// ```
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// let builder = quorate::builder(dir);
+    /// let health = builder.health();
+    /// assert!(!health.is_ready().await);
+    ///
+    /// let node = builder.start(Counter::default()).await?;
+    /// assert!(health.is_ready().await);
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn health(&self) -> Health {
         self.health.clone()

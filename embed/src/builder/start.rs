@@ -45,6 +45,15 @@ impl Builder {
     /// the nodes of one process concurrently. Cancelling the call is safe; the port and the directory are released a
     /// moment later.
     ///
+    /// ```
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// let node = quorate::builder(dir).name("first").start(Counter::default()).await?;
+    /// assert_eq!(node.propose(5).await?, 5);
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// If a setting is invalid, the directory or the port cannot be used, the node was removed, its data is
     /// damaged and it has no peers, or its snapshot is damaged and no peer provides one within 30 s. Also if its
@@ -60,7 +69,8 @@ impl Builder {
             .await
     }
 
-    /// Like [`Builder::start`], for a state in [tables](crate::tables). A new cluster's tables are empty.
+    /// Like [`Builder::start`], for a state in [tables](crate::tables). A new cluster's tables are empty. That module
+    /// has an example.
     ///
     /// # Errors
     /// As [`Builder::start`]. Also if the state is missing or damaged and no peer provides it within 30 s, or if it

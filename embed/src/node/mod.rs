@@ -86,6 +86,18 @@ pub(crate) use submit::{Limits, entry_overhead};
 ///
 /// The handle is cheap to clone. The node stops when the last clone is dropped; call [`Node::shutdown`] to hand
 /// over leadership first and to wait until the data directory is free.
+///
+/// | To | Call |
+/// | --- | --- |
+/// | Change the state | [`propose`](Node::propose), or [`propose_once`](Node::propose_once) if your clients retry |
+/// | Read it | [`read`](Node::read), [`read_stale`](Node::read_stale), [`wait_for`](Node::wait_for) |
+/// | Follow its events | [`subscribe`](Node::subscribe), [`subscribe_from`](Node::subscribe_from) |
+/// | Run work on the leader | [`while_leader`](Node::while_leader), [`deliver`](Node::deliver) |
+/// | Monitor the node | [`is_ready`](Node::is_ready), [`status`](Node::status), [`members`](Node::members) |
+/// | Administer the cluster | [`backup`](Node::backup), [`remove_member`](Node::remove_member), [`switch_version`](Node::switch_version) |
+/// | Stop | [`shutdown`](Node::shutdown), [`run_until_signal`](Node::run_until_signal) |
+///
+/// The examples use the `Counter` of the [front page](crate). Here it also emits each new total as an event.
 pub struct Node<S: Replicate> {
     inner: Arc<Inner<S>>,
     /// The only term in which this handle's commands may be applied.
@@ -125,6 +137,20 @@ impl<S: Replicate> Node<S> {
     /// If the call is cancelled while the command waits for a leader, the command is dropped. If it has been sent,
     /// it may still be applied. If your own clients retry, use [`Node::propose_once`].
     ///
+    /// ```
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// # let node = quorate::open(dir, Counter::default()).await?;
+    /// match node.propose(5).await {
+    ///     Ok(total) => assert_eq!(total, 5),
+    ///     // Repeating the command could add 5 twice.
+    ///     Err(quorate::Error::Unknown(why)) => eprintln!("the outcome is unknown: {why}"),
+    ///     Err(error) => return Err(error.into()),
+    /// }
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// After [`Error::Unknown`], the command may or may not be applied. After [`Error::Reply`] it was applied.
     /// After any other error it was not.
@@ -155,9 +181,12 @@ impl<S: Replicate> Node<S> {
         if shared.monitor.has_unknown_variants.get() && required_version <= shared.monitor.version() {
             shared.refuse_unknown_variant(&|variant| S::PrivateAdapter::has_variant(&command, variant))?;
         }
-        Ok((S::PrivateAdapter::encode(command, shared.monitor.formats())?, required_version))
+
+        let encoded = S::PrivateAdapter::encode(command, shared.monitor.formats())?;
+        Ok((encoded, required_version))
     }
 
+    /// Decodes a reply, which may instead be the marker of a failed step.
     async fn decode(&self, reply: Bytes, deadline: Instant) -> Result<S::Reply> {
         if S::PrivateAdapter::KIND.is_typed()
             && let Some((index, position)) = codec::failed_step_in(&reply)
@@ -171,6 +200,18 @@ impl<S: Replicate> Node<S> {
     /// Commands wait while it runs, so it should copy what it needs and return. On [tables](crate::tables) they do
     /// not wait.
     ///
+    /// ```
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// # let node = quorate::open(dir, Counter::default()).await?;
+    /// node.propose(5).await?;
+    ///
+    /// let total = node.read(|counter| counter.0).await?;
+    /// assert_eq!(total, 5);
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// If the cluster has no quorum, the node has stopped, or `read` panics.
     pub async fn read<R: Send + 'static>(
@@ -182,6 +223,18 @@ impl<S: Replicate> Node<S> {
 
     /// Like [`Node::read`], but needs no quorum. The state includes every command that **this** node has
     /// acknowledged, and may lack those of other nodes.
+    ///
+    /// ```
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// # let node = quorate::open(dir, Counter::default()).await?;
+    /// node.propose(5).await?;
+    ///
+    /// // This node has acknowledged the command, so even a stale read sees it.
+    /// assert_eq!(node.read_stale(|counter| counter.0).await?, 5);
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// If the node has stopped, `read` panics, or the node lost its leader between acknowledging a command and applying
@@ -212,13 +265,28 @@ impl<S: Replicate> Node<S> {
     }
 
     /// Returns whether this node can serve: it completes a [read](Node::read) within an election timeout, and its
-    /// state is neither wrong nor [disputed](crate::App#determinism). For a check that also works during the start, see [`Health`].
+    /// state is neither wrong nor [disputed](crate::App#determinism). For a check that also works during the
+    /// start, see [`Health`].
     pub async fn is_ready(&self) -> bool {
         self.shared().clone().is_ready().await
     }
 
-    /// Returns this node's role, leader, lag, version and divergence. Needs no quorum, and answers even if `apply` hangs. A follower asks the leader for
-    /// its commit index, and waits up to half an election timeout for that.
+    /// Returns this node's role, leader, lag, version and divergence. Needs no quorum, and answers even if `apply`
+    /// hangs. A follower asks the leader for its commit index, and waits up to half an election timeout for that.
+    ///
+    /// ```
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// # let node = quorate::open(dir, Counter::default()).await?;
+    /// let status = node.status().await;
+    /// assert_eq!(status.role, quorate::Role::Leader);
+    ///
+    /// for problem in &status.problems {
+    ///     eprintln!("{problem}");
+    /// }
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn status(&self) -> Status {
         self.shared().clone().status().await
     }
@@ -242,6 +310,19 @@ impl<S: Replicate> Node<S> {
     ///
     /// The backup is written to `FILE.RANDOM.partial`, synced, verified and then renamed. Only its owner can read it,
     /// and it is not encrypted.
+    ///
+    /// ```
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// # let node = quorate::open(dir, Counter::default()).await?;
+    /// let file = dir.join("monday.backup");
+    /// node.backup(&file).await?;
+    ///
+    /// // A backup never overwrites a file.
+    /// assert!(node.backup(&file).await.is_err());
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// [`Error::Backup`] if `file` exists or cannot be written, and otherwise as [`Node::read`].
@@ -282,6 +363,18 @@ impl<S: Replicate> Node<S> {
 
     /// Returns the current members, sorted by id.
     ///
+    /// ```
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// # let node = quorate::open(dir, Counter::default()).await?;
+    /// let members = node.members().await?;
+    ///
+    /// let voters: Vec<_> = members.iter().filter(|member| member.is_voter).map(|member| member.id).collect();
+    /// assert_eq!(voters, [node.id()]);
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// As [`Node::read`].
     pub async fn members(&self) -> Result<Vec<MemberInfo>> {
@@ -289,6 +382,18 @@ impl<S: Replicate> Node<S> {
     }
 
     /// Removes a member, which then stops with [`Stopped::Removed`]. Adding a voter needs no call: start it.
+    ///
+    /// ```no_run
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// # let node = quorate::open(dir, Counter::default()).await?;
+    /// for member in node.members().await? {
+    ///     if member.name == "retired-machine" {
+    ///         node.remove_member(member.id).await?;
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// [`Error::Membership`] if there is no such member or the remaining voters have no quorum, and otherwise as
@@ -348,12 +453,34 @@ impl<S: Replicate> Node<S> {
     ///
     /// If a command or a read does not return within about eight election timeouts, its thread is left behind. That keeps
     /// the directory of a state on disk locked.
+    ///
+    /// ```
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// # let node = quorate::open(dir, Counter::default()).await?;
+    /// node.propose(5).await?;
+    /// node.shutdown().await;
+    ///
+    /// let node = quorate::open(dir, Counter::default()).await?;
+    /// assert_eq!(node.read(|counter| counter.0).await?, 5);
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn shutdown(&self) {
         self.any().shutdown().await;
     }
 
     /// Runs until the process gets `SIGTERM` or `SIGINT`, or the node stops, and then [shuts it down](Node::shutdown),
     /// which hands over leadership. Make it the last call in `main`, because neither signal ends the process afterwards.
+    ///
+    /// ```no_run
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// let node = quorate::Builder::from_env()?.start(Counter::default()).await?;
+    /// // Spawn your server here, with a clone of `node`.
+    /// node.run_until_signal().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// [`Error::Stopped`] if the node has stopped without a signal. Exit with a failure then, so that a supervisor
@@ -382,6 +509,8 @@ impl<S: Replicate> Node<S> {
     ) -> Result<T> {
         let mut deadline = None;
         loop {
+            // While a failed step awaits its verdict, the state may be half changed. The input is then returned
+            // for the next attempt.
             let attempt = move |replica: &Replica<_>| {
                 if replica.is_undecided() { Err(input) } else { Ok(begin(replica, input)) }
             };
@@ -390,6 +519,7 @@ impl<S: Replicate> Node<S> {
                 Ok(Err(unused)) => unused,
                 Err(error) => return Err(self.any().explain(error.into()).await),
             };
+
             self.any().wait_for_verdict(&mut deadline).await?;
         }
     }
@@ -399,12 +529,39 @@ impl<S: Replicate> Node<S> {
     /// when it applies the command.
     ///
     /// A subscriber never holds up the node. If it misses events, it gets a [`Gap`](crate::service::Gap).
+    ///
+    /// ```
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// # let node = quorate::open(dir, Counter::default()).await?;
+    /// let mut totals = node.subscribe();
+    ///
+    /// node.propose(5).await?;
+    /// assert_eq!(totals.next().await, Some(Ok(5)));
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn subscribe(&self) -> Events<S::Event> {
         Events::of(&self.inner.events, self.raft().acknowledged())
     }
 
     /// Like [`Node::read`], and subscribes at the same point: the events are exactly those of the commands that `read`
     /// has not seen. Use it to keep a view of the state, and call it again after a gap.
+    ///
+    /// ```
+    #[doc = include_str!("../doctest_prelude.txt")]
+    /// # let node = quorate::open(dir, Counter::default()).await?;
+    /// node.propose(5).await?;
+    ///
+    /// let (total, mut later) = node.subscribe_from(|counter| counter.0).await?;
+    /// assert_eq!(total, 5);
+    ///
+    /// node.propose(1).await?;
+    /// assert_eq!(later.next().await, Some(Ok(6)));
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// As [`Node::read`].
@@ -413,9 +570,14 @@ impl<S: Replicate> Node<S> {
         read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Result<(R, Events<S::Event>)> {
         let topic = self.inner.events.clone();
+
+        // Both happen in one call on the replica, so no command can come between them.
         let begin = |replica: &Replica<_>, (read, topic)| {
-            (Self::begin_read(replica, read), Events::of(&topic, Index(0)))
+            let reading = Self::begin_read(replica, read);
+            let events = Events::of(&topic, Index(0));
+            (reading, events)
         };
+
         let (reading, events) = self.read_decided(Consistency::Linearizable, (read, topic), begin).await?;
         Ok((reading.finish().await?, events))
     }

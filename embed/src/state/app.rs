@@ -4,8 +4,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::format::hash;
 
-/// A replicated state and the commands that change it: a [`Service`](crate::service::Service) that needs no time,
-/// timers or events.
+/// A replicated state and the commands that change it. If they need time, timers or events, implement
+/// [`Service`](crate::service::Service) instead; the [front page](crate#which-trait) compares all five traits.
 ///
 /// The rules on this page apply to both. The encoding of commands and replies, snapshots and divergence checks all come
 /// from serde.
@@ -48,8 +48,9 @@ use crate::format::hash;
 /// Everything that `apply` reads must be serialized, because `#[serde(skip)]` fields are reset whenever the state is
 /// decoded.
 ///
-/// About once a second, the replicas compare [hashes](App::state_hash) of their states. A state on which a majority agrees
-/// is *confirmed*, and nothing changes it later. Only a confirmed state becomes a snapshot or a backup.
+/// The replicas compare [hashes](App::state_hash) of their states: once per [election timeout](crate::Builder::election_timeout)
+/// while commands arrive, and once in ten otherwise. A state on which a majority agrees is *confirmed*, and nothing changes
+/// it later. Only a confirmed state becomes a snapshot or a backup.
 ///
 /// | If | Then |
 /// | --- | --- |
@@ -241,6 +242,12 @@ use crate::format::hash;
 ///   per MB. Override [`state_hash`](App::state_hash) to maintain it incrementally or to disable the checks.
 ///
 /// [Tables](crate::tables) have neither cost.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a replicated state",
+    note = "implement `quorate::App` for it, or `quorate::service::Service` if it needs time, timers or events",
+    note = "both need `#[derive(Clone, serde::Serialize, serde::Deserialize)]`",
+    note = "a state in tables starts with `start_tables`, and its node is a `Node<Tables<{Self}>>`"
+)]
 pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// A request to change the state.
     type Command: Serialize + DeserializeOwned;

@@ -22,6 +22,11 @@ pub type Export = Box<dyn Fn(&mut dyn Write) -> Result<(), StateError> + Send>;
 ///
 /// Any error stops the node, and no proposer sees it: other replicas may not have had it. Report an invalid command in
 /// the reply. The rules for [determinism](crate::App#determinism) and [upgrades](crate::App#upgrades) apply.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a replicated database",
+    note = "implement `quorate::engine::Engine` for it",
+    note = "`quorate::tables` keeps a state on disk without a database of your own"
+)]
 pub trait Engine: Sized + Send + 'static {
     /// A request to change the state.
     type Command: Serialize + DeserializeOwned;

@@ -55,6 +55,12 @@ use crate::format::hash;
 ///   includes the first use of the clock, random numbers or timers in a release that turns an `App` into a service.
 ///   Keep a command for as long as a timer may hold it.
 /// - [Encoding](App#encoding) and [large states](App#large-states).
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a replicated state",
+    note = "implement `quorate::App` for it, or `quorate::service::Service` if it needs time, timers or events",
+    note = "both need `#[derive(Clone, serde::Serialize, serde::Deserialize)]`",
+    note = "a state in tables starts with `start_tables`, and its node is a `Node<Tables<{Self}>>`"
+)]
 pub trait Service: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// A request to change the state.
     type Command: Serialize + DeserializeOwned;

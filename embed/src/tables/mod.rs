@@ -178,6 +178,11 @@ pub mod __private {
 pub type Tables<S> = OnDisk<Rows<S>>;
 
 /// The commands that change a set of tables: a [`TableService`] that needs no time, timers or events.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` has no commands for tables",
+    note = "implement `quorate::tables::TableApp` for it, or `TableService` if it needs time, timers or events",
+    note = "a state in memory starts with `start`"
+)]
 pub trait TableApp: 'static {
     /// A request to change the tables.
     type Command: Serialize + DeserializeOwned;
@@ -218,6 +223,11 @@ pub trait TableApp: 'static {
 }
 
 /// Like [`TableApp`], with a [`Context`] for the time, random numbers, timers and events.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` has no commands for tables",
+    note = "implement `quorate::tables::TableApp` for it, or `TableService` if it needs time, timers or events",
+    note = "a state in memory starts with `start`"
+)]
 pub trait TableService: Sized + 'static {
     /// A request to change the tables.
     type Command: Serialize + DeserializeOwned;
