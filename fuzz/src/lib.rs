@@ -1,4 +1,4 @@
-//! The bodies of the fuzz targets. `fuzz/run` fuzzes with a nightly toolchain; `cargo test -p quorate-fuzz`
+//! The bodies of the fuzz targets. `fuzz/run` fuzzes them, also on a stable toolchain; `cargo test -p quorate-fuzz`
 //! replays the corpora on any toolchain. `fuzz/CAMPAIGNS.md` records the campaigns and their findings.
 
 use std::collections::BTreeSet;
