@@ -86,6 +86,7 @@ impl AnyNode {
             Uploader::new(archive, &raft, member.client.cluster, options.dir.clone(), member.survey())
         };
         let uploader = options.archive.as_ref().map(new_uploader);
+
         let shared = Arc::new(NodeShared {
             submitter: Submitter::new(raft.clone(), options.kind.is_typed(), options.limits, envelopes),
             raft,
@@ -119,6 +120,7 @@ impl AnyNode {
             is_stopping: Flag::default(),
             is_hash_arbitrary: false.into(),
         });
+
         shared.guard.attach(&shared);
         options.health.attach(Arc::<NodeShared>::downgrade(&shared));
 
@@ -127,13 +129,16 @@ impl AnyNode {
             node.shared.remove_partial_backups().await;
             node.shared.reserve_space().await;
             node.spawn(EARLY_TASKS);
+
             if let Err(stopped) = node.until_ready(options).await {
                 node.member.shutdown().await;
                 return Err(node.shared.monitor.fault().cloned().unwrap_or(stopped));
             }
 
             // The log has the verdict on a skipped step by now.
-            node.shared.dir.as_deref().inspect(|dir| skip_file::remove(dir));
+            if let Some(dir) = &node.shared.dir {
+                skip_file::remove(dir);
+            }
 
             node.shared.has_started.set(true);
             node.spawn(TASKS);
@@ -185,6 +190,7 @@ impl AnyNode {
         deadline: Instant,
     ) -> Result<Bytes> {
         let NodeShared { submitter, monitor, .. } = &*self.shared;
+
         submitter.check_size(&command)?;
         if monitor.is_full.get() {
             return Err(too_much_unconfirmed());
@@ -193,7 +199,8 @@ impl AnyNode {
             return Err(Error::NoSpace);
         }
 
-        let result = if required_version <= monitor.version() && fence.is_none() {
+        let needs_no_checks = required_version <= monitor.version() && fence.is_none();
+        let result = if needs_no_checks {
             submitter.submit(command, deadline).await
         } else {
             self.submit_checked(command, required_version, fence, deadline).await
@@ -239,16 +246,17 @@ impl AnyNode {
     /// Returns the error for the caller of a command that has failed.
     pub(super) fn failed_step(&self, step: Step, deadline: Instant) -> BoxedFuture<'_, Error> {
         Box::pin(async move {
-            // A follower knows the panic's text once it has got there too.
+            // A follower knows the panic's text only once it has run the step itself.
             let _behind = timeout_at(deadline, self.shared.raft.read_stale(|_| ())).await;
             Error::Panicked { index: Index(step.index), why: self.shared.explain_failure(step) }
         })
     }
 
-    /// Waits until a read may be repeated that has met an undecided failure. The first call sets the `deadline`.
+    /// Waits until a read that has met an undecided failure may be repeated. The first call sets the `deadline`.
     pub(super) fn wait_for_verdict(&self, deadline: &mut Option<Instant>) -> BoxedFuture<'_, Result<()>> {
         let deadline =
             *deadline.get_or_insert_with(|| Instant::now() + self.shared.policy.tick * VERDICT_TICKS);
+
         Box::pin(async move {
             match timeout_at(deadline, self.shared.monitor.until_decided()).await {
                 Ok(()) if Instant::now() < deadline => Ok(()),
@@ -272,8 +280,11 @@ impl AnyNode {
             // A state cannot be copied while a failed step awaits its verdict.
             loop {
                 self.wait_for_verdict(&mut deadline).await?;
+
                 let last_failure = monitor.failures.last_index();
                 let saved = backup_file::save(raft, *cluster, source, file.clone(), is_simulated).await;
+
+                // Retry only if another step has failed in the meantime.
                 if saved.is_ok() || monitor.failures.last_index() == last_failure {
                     return saved;
                 }
@@ -311,6 +322,7 @@ impl AnyNode {
         Box::pin(async {
             self.shared.is_stopping.set(true);
             self.shared.unless_stalled(self.prepare_shutdown()).await;
+
             if let Some(uploader) = &self.shared.uploader {
                 uploader.flush().await;
             }
@@ -322,7 +334,7 @@ impl AnyNode {
         let shared = &self.shared;
         shared.tick_before_shutdown().await;
 
-        // The next release could not tell what this one does at the step.
+        // Wait for open verdicts: the next release could not tell what this one does at an undecided step.
         let _still_undecided = timeout(shared.policy.tick, shared.monitor.until_decided()).await;
 
         if shared.monitor.confirms() && shared.policy.compares {

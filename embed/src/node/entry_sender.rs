@@ -24,7 +24,8 @@ use crate::{
 };
 
 /// The pause between two attempts on the same leader grows from the first value to the second.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
+const FIRST_PAUSE: Duration = Duration::from_millis(1);
+const MAX_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long one attempt waits for a verdict, before the call can time out.
 const VERDICT_PATIENCE: Duration = Duration::from_millis(100);
@@ -55,11 +56,10 @@ pub(super) struct EntrySender {
 
 impl EntrySender {
     pub(super) fn new(raft: runtime::Node<AnyMachine>, timeout: Duration, envelopes: EnvelopeWriter) -> Self {
+        let proposer = Proposer { raft: raft.clone(), monitor: envelopes.monitor.clone() };
+
         // These sessions never expire by time, so they need no clock. Each call has its own deadline.
-        let session =
-            sessions::Client::new(Proposer { raft: raft.clone(), monitor: envelopes.monitor.clone() })
-                .clock(|| 0)
-                .timeout(Duration::MAX);
+        let session = sessions::Client::new(proposer).clock(|| 0).timeout(Duration::MAX);
         Self { raft, session, timeout, envelopes }
     }
 
@@ -71,24 +71,28 @@ impl EntrySender {
         join: impl Fn(&[Call], ConfirmedTime) -> Bytes,
     ) -> Option<Result<Bytes>> {
         let timeout = self.timeout;
-        let mut pause = PAUSES.0;
-        let mut last: Option<String> = None;
+        let mut pause = FIRST_PAUSE;
+        let mut last_failure: Option<String> = None;
         loop {
             let leader_changed = self.raft.leader_changed();
             let has_leader = self.raft.leadership().borrow().leader.is_some();
+
+            // No attempt has had an effect so far, so late and cancelled calls can still leave the batch.
             expire(calls, || {
                 let why = if has_leader {
-                    last.as_deref().unwrap_or("the node is busy")
+                    last_failure.as_deref().unwrap_or("the node is busy")
                 } else {
                     "there is no leader"
                 };
                 Error::Unavailable(format!("the command was not applied within {timeout:?}: {why}"))
             });
             calls.retain(|call| call.caller.as_ref().is_some_and(|caller| !caller.is_closed()));
-            let mut wake = next_deadline(calls)?;
+            let mut wake_at = next_deadline(calls)?;
+
             if has_leader {
+                // An entry needs a session and a confirmed time. Get whichever is missing, or else send it.
                 let error = if self.session.session().is_none() {
-                    match timeout_at(wake, Box::pin(self.session.register())).await {
+                    match timeout_at(wake_at, Box::pin(self.session.register())).await {
                         Ok(Err(error)) => error,
                         Ok(Ok(_)) | Err(_) => continue,
                     }
@@ -101,23 +105,26 @@ impl EntrySender {
                     tokio::select! {
                         biased;
                         stopped = self.raft.stopped() => return Some(Err(Stopped::Runtime(stopped).into())),
-                        confirmed = timeout_at(wake, Box::pin(self.envelopes.until_confirmed())) => {
-                            last = confirmed.is_err().then(|| self.envelopes.clock.problem());
+                        confirmed = timeout_at(wake_at, Box::pin(self.envelopes.until_confirmed())) => {
+                            last_failure = confirmed.is_err().then(|| self.envelopes.clock.problem());
                         }
                     }
                     continue;
                 };
+
+                // Only an entry that is known to have had no effect may be rebuilt.
                 let SessionError::NotApplied { last: why, .. } = error else {
                     return Some(Err(error.into()));
                 };
-                last = Some(why);
-                wake = wake.min(Instant::now() + pause);
-                pause = (pause * 2).min(PAUSES.1);
+                last_failure = Some(why);
+                wake_at = wake_at.min(Instant::now() + pause);
+                pause = (pause * 2).min(MAX_PAUSE);
             }
+
             tokio::select! {
                 biased;
                 stopped = self.raft.stopped() => return Some(Err(Stopped::Runtime(stopped).into())),
-                _ = timeout_at(wake, leader_changed) => {}
+                _ = timeout_at(wake_at, leader_changed) => {}
             }
         }
     }
@@ -133,6 +140,7 @@ impl EntrySender {
             if let Ok(outcome) = timeout_at(next_deadline(calls)?, &mut outcome).await {
                 return Some(outcome);
             }
+
             expire(calls, || {
                 Error::Unknown(format!(
                     "it is unknown whether the command was or will be applied: it was sent, and no reply came \
@@ -182,6 +190,7 @@ impl Proposer {
             let what = "a command has failed on this node, and awaits its verdict";
             decided.map_err(|_| ProposeError::Overloaded { what: what.into() })?;
         }
+
         if self.monitor.is_held.get() { Err(held()) } else { Ok(()) }
     }
 }

@@ -49,7 +49,7 @@ impl EnvelopeWriter {
             return Some(ConfirmedTime { wall: None, resets: 0 });
         }
 
-        // What was confirmed before a reset may be the very time that it has undone.
+        // A time that was confirmed before a reset may be the wrong one that the reset has undone.
         let (resets, last_reset) = self.monitor.stopwatch.resets();
         let wall = self.clock.now(last_reset)?;
         Some(ConfirmedTime { wall: Some(wall), resets })
@@ -84,13 +84,17 @@ impl EnvelopeWriter {
     pub(super) fn for_rehearsal(&self) -> Option<Envelope> {
         let (resets, _) = self.monitor.stopwatch.resets();
         let time = self.time().unwrap_or_else(|| ConfirmedTime { wall: Some(self.clock.own()), resets });
-        Envelope::open(&self.seal(Bytes::new(), time)).0
+
+        let sealed = self.seal(Bytes::new(), time);
+        let (envelope, _) = Envelope::open(&sealed);
+        envelope
     }
 
     /// Keeps the time confirmed, so that commands rarely wait for it. Never returns.
     pub(super) async fn keep_surveying(&self, pause: Duration) {
         loop {
             sleep(pause).await;
+
             if self.time().is_none() {
                 self.until_confirmed().await;
             } else if self.needs_time() {

@@ -78,10 +78,12 @@ impl<S: Typed> Node<S> {
         E: Display,
     {
         let Some(term) = term else { return pending().await };
+
         let shared = self.shared();
         let mut backoff = Backoff::new(shared.policy.tick);
         loop {
-            if !shared.has_settled(term).await {
+            let has_settled = shared.has_settled(term).await;
+            if !has_settled {
                 sleep(shared.policy.tick).await;
                 continue;
             }
@@ -99,6 +101,7 @@ impl<S: Typed> Node<S> {
                 }
             }
         }
+
         pending::<()>().await;
     }
 }
@@ -125,9 +128,14 @@ impl NodeShared {
     fn has_settled(&self, term: Term) -> BoxedFuture<'_, bool> {
         Box::pin(async move {
             let deadline = Instant::now() + self.submitter.limits().timeout;
-            // A read would not wait for a command of this term that has yet to be committed.
-            self.monitor.formats() == Formats::All
-                && self.submitter.submit_fenced(Bytes::new(), term, deadline).await.is_ok()
+
+            // Some member could not check a fence.
+            if self.monitor.formats() != Formats::All {
+                return false;
+            }
+
+            // Commit an empty command. A read would not wait for a command of this term that has yet to be committed.
+            self.submitter.submit_fenced(Bytes::new(), term, deadline).await.is_ok()
         })
     }
 }

@@ -121,28 +121,35 @@ impl<S: Typed> Node<S> {
 
         // A command that cannot be hashed cannot be encoded either, which has the better error.
         let header = limits.keys.header(key.as_ref(), hash::of(&command).unwrap_or_default())?;
-        let is_refused = self.lacks_space_for(&command);
+        let lacks_space = self.lacks_space_for(&command);
         let (command, required_version) = self.encode(command)?;
 
-        // A lock-free way to see that the cluster has passed the gate.
+        // This flag shows without a lock that the cluster has passed the gate of decision 51.
         if !shared.monitor.failures.are_allowed.get() {
             shared.check_keys_supported(deadline).await?;
         }
 
-        let result = match is_refused {
-            true => Err(Error::NoSpace),
-            false => self.any().propose(header.seal(&command), required_version, self.fence, deadline).await,
+        let result = if lacks_space {
+            Err(Error::NoSpace)
+        } else {
+            self.any().propose(header.seal(&command), required_version, self.fence, deadline).await
         };
         let reply = match result {
             // The first command may have been applied before the disk was full.
             Err(Error::NoSpace) => {
-                let question = Header { max_keys: 0, ..header }.seal(&[]);
-                let reply = self.any().propose(question, 1, self.fence, deadline).await?;
-                Some(reply).filter(|reply| reply != NO_ROOM).ok_or(Error::NoSpace)?
+                // With no room for a new key, this can only look up an earlier reply.
+                let lookup = Header { max_keys: 0, ..header }.seal(&[]);
+                let reply = self.any().propose(lookup, 1, self.fence, deadline).await?;
+                if reply == NO_ROOM {
+                    return Err(Error::NoSpace);
+                }
+                reply
             }
             result => result?,
         };
-        self.decode(limits.keys.check_reply(reply)?, deadline).await
+
+        let reply = limits.keys.check_reply(reply)?;
+        self.decode(reply, deadline).await
     }
 }
 
@@ -151,8 +158,10 @@ impl NodeShared {
     fn check_keys_supported(&self, deadline: Instant) -> BoxedFuture<'_, Result<()>> {
         Box::pin(async move {
             // This node may not have applied the gate yet.
-            let read = timeout_at(deadline, self.raft.read(|_| ())).await;
-            read.map_err(|_| Error::Unavailable("the cluster's version could not be read in time".into()))??;
+            let Ok(read) = timeout_at(deadline, self.raft.read(|_| ())).await else {
+                return Err(Error::Unavailable("the cluster's version could not be read in time".into()));
+            };
+            read?;
 
             if self.monitor.confirms() {
                 return Ok(());

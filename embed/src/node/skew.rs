@@ -23,25 +23,29 @@ impl NodeShared {
     /// Describes a condition of the clock that may need an operator.
     pub(super) fn clock_problem(&self) -> Option<Problem> {
         let envelopes = self.submitter.envelopes();
-        let (what, advice) = match self.clock_skew() {
-            None if envelopes.needs_time() => (
-                format!("commands wait, because {}", envelopes.clock.problem()),
-                "Check that the nodes reach each other, and that their clocks are right",
-            ),
-            Some(skew) if skew > CLOCK_TOLERANCE => (
-                format!("the service's time is {} s ahead of the nodes' clocks", skew.as_secs()),
-                "If those are right, run `quorate cluster reset-clock` or call `Node::reset_clock`",
-            ),
+        let problem = |what: String, advice: &str| Some(Problem::new(ProblemKind::Clock, what, advice));
+
+        match self.clock_skew() {
+            None if envelopes.needs_time() => {
+                let what = format!("commands wait, because {}", envelopes.clock.problem());
+                problem(what, "Check that the nodes reach each other, and that their clocks are right")
+            }
+            Some(skew) if skew > CLOCK_TOLERANCE => {
+                let what = format!("the service's time is {} s ahead of the nodes' clocks", skew.as_secs());
+                problem(
+                    what,
+                    "If those are right, run `quorate cluster reset-clock` or call `Node::reset_clock`",
+                )
+            }
             None | Some(_) => {
                 let error = envelopes.clock.own_error().filter(|error| *error > CLOCK_TOLERANCE)?;
                 let what = format!(
                     "this node's clock differs from its peers' by {} s, and is ignored",
                     error.as_secs()
                 );
-                (what, "Correct it")
+                problem(what, "Correct it")
             }
-        };
-        Some(Problem::new(ProblemKind::Clock, what, advice))
+        }
     }
 
     /// Implements [`Node::reset_clock`](crate::Node::reset_clock).
@@ -60,7 +64,8 @@ impl NodeShared {
         if !envelopes.uses_context {
             return Err(Error::Refused("this application has no `Context`, and so no clock to reset".into()));
         }
-        if !self.read(|replica| replica.can_reset_clock()).await? {
+        let can_reset = self.read(|replica| replica.can_reset_clock()).await?;
+        if !can_reset {
             return Err(too_old());
         }
         let (resets_before, _) = self.monitor.stopwatch.resets();
@@ -71,10 +76,11 @@ impl NodeShared {
         }
         self.submitter.submit_alone(Control::ResetClock(()).into(), deadline).await?;
 
+        if let Err(error) = self.raft.read_stale(|_| ()).await {
+            return Err(Error::Unknown(format!("it is unknown whether the clock was reset: {error}")));
+        }
+
         // The replicas ignore the entry if an older member has joined meanwhile.
-        let applied = self.raft.read_stale(|_| ()).await;
-        applied
-            .map_err(|error| Error::Unknown(format!("it is unknown whether the clock was reset: {error}")))?;
         let (resets, _) = self.monitor.stopwatch.resets();
         if resets > resets_before { Ok(()) } else { Err(too_old()) }
     }

@@ -79,21 +79,23 @@ impl Submitter {
         // A batch with a key has an envelope, even if others do without.
         let batch_bytes = limits.entry_bytes.saturating_sub(envelope::BYTES);
         let batch_size = batch::capacity(batch_bytes, MAX_COMMAND_BYTES).min(MAX_COMMANDS);
+
         let mut lanes = JoinSet::new();
-        let queue = (takes_batches && batch_size > 0).then(|| {
-            let (queue, waiting) = mpsc::channel(2 * MAX_COMMANDS);
-            let waiting = Arc::new(Mutex::new(waiting));
-            for _ in 0..LANES {
-                let mut supervisor = Supervisor::new(&sender.envelopes.monitor.problems, "proposes commands");
-                let sender = sender.clone();
-                let waiting = waiting.clone();
-                lanes.spawn(async move {
-                    while supervisor.run(lane(&sender, &waiting, batch_size)).await.is_none() {}
-                });
-            }
-            queue
-        });
-        Self { sender, limits, queue, _lanes: lanes }
+        if !takes_batches || batch_size == 0 {
+            return Self { sender, limits, queue: None, _lanes: lanes };
+        }
+
+        let (queue, waiting) = mpsc::channel(2 * MAX_COMMANDS);
+        let waiting = Arc::new(Mutex::new(waiting));
+        for _ in 0..LANES {
+            let mut supervisor = Supervisor::new(&sender.envelopes.monitor.problems, "proposes commands");
+            let sender = sender.clone();
+            let waiting = waiting.clone();
+            lanes.spawn(async move {
+                while supervisor.run(lane(&sender, &waiting, batch_size)).await.is_none() {}
+            });
+        }
+        Self { sender, limits, queue: Some(queue), _lanes: lanes }
     }
 
     pub(super) fn limits(&self) -> Limits {
@@ -119,6 +121,7 @@ impl Submitter {
         let Some(queue) = self.queue.as_ref().filter(|_| command.len() <= MAX_COMMAND_BYTES) else {
             return self.submit_alone(command, deadline).await;
         };
+
         // The queue is in the order of the deadlines, so a lane is free by the time that this one passes.
         let (caller, replied) = oneshot::channel();
         let _closed = queue.send(Call { command, deadline, caller: Some(caller) }).await;
@@ -156,10 +159,13 @@ impl Submitter {
     ) -> Result<Bytes> {
         let (caller, replied) = oneshot::channel();
         let mut calls = vec![Call { command, deadline, caller: Some(caller) }];
+
         let entry = |calls: &[Call], time| seal(self.envelopes(), calls[0].command.clone(), time);
         if let Some(result) = self.sender.deliver(&mut calls, entry).await {
             return result;
         }
+
+        // The call's deadline has passed, so its error is in the channel.
         drop(calls);
         replied.await.unwrap_or_else(|_| Err(abandoned()))
     }
@@ -172,33 +178,60 @@ fn abandoned() -> Error {
 
 /// Proposes whatever is waiting, one batch at a time.
 async fn lane(sender: &EntrySender, waiting: &Mutex<mpsc::Receiver<Call>>, size: usize) {
-    let join = |calls: &[Call], time| {
-        let envelopes = &sender.envelopes;
-        let envelope = match calls.iter().any(|call| envelopes.has_key(&call.command)) {
-            true => envelopes.enclose(&[], Term(0), time),
-            false => envelopes.seal(Bytes::new(), time),
-        };
-        batch::join(&envelope, calls.iter().map(|call| &call.command)).expect("the commands are small")
-    };
+    let join = |calls: &[Call], time| join_batch(&sender.envelopes, calls, time);
     let mut calls = Vec::new();
-    while take(&mut *waiting.lock().await, &mut calls, size).await {
-        if let Some(reply) = sender.deliver(&mut calls, join).await {
-            let replies = reply.as_ref().map_err(Error::clone).and_then(|reply| {
-                let parts = batch::split(reply).filter(|parts| parts.len() == calls.len());
-                Ok((reply, parts.ok_or_else(|| Error::Reply("it is not the reply to a batch".into()))?))
-            });
-            for (position, call) in calls.iter_mut().enumerate() {
-                let reply = replies.as_ref().map(|(all, parts)| all.slice_ref(parts[position]));
-                call.answer(reply.map_err(Error::clone));
-            }
+    loop {
+        // One lane at a time takes from the queue, and it releases the lock before it proposes.
+        let is_open = take_batch(&mut *waiting.lock().await, &mut calls, size).await;
+        if !is_open {
+            return;
+        }
+
+        if let Some(result) = sender.deliver(&mut calls, join).await {
+            answer_batch(&mut calls, &result);
         }
         calls.clear();
     }
 }
 
+fn join_batch(envelopes: &EnvelopeWriter, calls: &[Call], time: ConfirmedTime) -> Bytes {
+    // The age of an idempotency key is measured by the stamps of envelopes.
+    let has_key = calls.iter().any(|call| envelopes.has_key(&call.command));
+    let envelope =
+        if has_key { envelopes.enclose(&[], Term(0), time) } else { envelopes.seal(Bytes::new(), time) };
+
+    batch::join(&envelope, calls.iter().map(|call| &call.command)).expect("the commands are small")
+}
+
+/// Gives each call its part of the batch's reply.
+fn answer_batch(calls: &mut [Call], result: &Result<Bytes>) {
+    let reply = match result {
+        Ok(reply) => reply,
+        Err(error) => {
+            fail_batch(calls, error);
+            return;
+        }
+    };
+    let Some(parts) = batch::split(reply).filter(|parts| parts.len() == calls.len()) else {
+        fail_batch(calls, &Error::Reply("it is not the reply to a batch".into()));
+        return;
+    };
+
+    for (position, call) in calls.iter_mut().enumerate() {
+        call.answer(Ok(reply.slice_ref(parts[position])));
+    }
+}
+
+fn fail_batch(calls: &mut [Call], error: &Error) {
+    for call in calls {
+        call.answer(Err(error.clone()));
+    }
+}
+
 /// Waits for a command, and takes all that follow at once. Returns `false` if the queue is closed.
-async fn take(queue: &mut mpsc::Receiver<Call>, taken: &mut Vec<Call>, size: usize) -> bool {
+async fn take_batch(queue: &mut mpsc::Receiver<Call>, taken: &mut Vec<Call>, size: usize) -> bool {
     queue.recv_many(taken, size).await;
+
     // The callers of the previous batch were woken together, and most have yet to run.
     for _ in 0..YIELDS {
         yield_now().await;
@@ -207,5 +240,6 @@ async fn take(queue: &mut mpsc::Receiver<Call>, taken: &mut Vec<Call>, size: usi
         }
         queue.recv_many(taken, size - taken.len()).await;
     }
+
     !taken.is_empty()
 }

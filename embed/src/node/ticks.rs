@@ -22,13 +22,19 @@ impl NodeShared {
                     None => pending().await,
                 }
             };
+
             tokio::select! {
                 biased;
                 () = leader_changed => {}
                 () = self.monitor.stopwatch.earlier.notified(), if is_leader => {}
                 () = until_due => {
                     // A command may have advanced the clock meanwhile.
-                    if self.next_tick() == next_tick && !self.tick().await {
+                    if self.next_tick() != next_tick {
+                        continue;
+                    }
+
+                    let is_applied = self.tick().await;
+                    if !is_applied {
                         sleep(self.policy.tick / 10).await;
                     }
                 }
@@ -50,6 +56,7 @@ impl NodeShared {
 
     /// Returns whether the tick was applied.
     async fn tick(&self) -> bool {
+        // A tick is an empty envelope, which some member cannot read yet.
         if self.monitor.formats() == Formats::First {
             return false;
         }
@@ -58,7 +65,11 @@ impl NodeShared {
         if self.monitor.failures.are_undecided.get() {
             return false;
         }
+
         let result = self.submitter.submit_tick(Instant::now() + self.policy.tick).await;
-        result.inspect_err(|error| debug!(node = %self.raft.id(), %error, "a tick failed")).is_ok()
+        if let Err(error) = &result {
+            debug!(node = %self.raft.id(), %error, "a tick failed");
+        }
+        result.is_ok()
     }
 }

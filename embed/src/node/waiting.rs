@@ -46,11 +46,11 @@ impl<S: Replicate> Node<S> {
         mut consistency: Consistency,
         find: impl FnMut(&S::State) -> Option<R> + Send + 'static,
     ) -> Result<R> {
-        // A read that fails drops its closure.
+        // Each read gets a share of `find`, because one that fails drops its closure.
         let find = Arc::new(Mutex::new(find));
         let mut has_run = false;
         loop {
-            // Before the read, so that no entry in between is missed.
+            // Subscribe before the read, so that no entry in between is missed.
             let applied = self.shared().monitor.applied.notified();
 
             let find = find.clone();
@@ -59,6 +59,7 @@ impl<S: Replicate> Node<S> {
             match read.await {
                 Ok(Some(found)) => return Ok(found),
                 Ok(None) => has_run = true,
+                // Only the first run needs a quorum. A later one may meet a step that awaits its verdict.
                 Err(Error::Unavailable(_)) if has_run => {
                     sleep(self.shared().policy.tick).await;
                     continue;

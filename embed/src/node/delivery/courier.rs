@@ -98,18 +98,19 @@ pub(super) fn run(
     });
 
     Box::pin(async move {
-        let found = courier.insist("read", || courier.source.wait_for_other_extent(None)).await;
+        let extent = courier.until_ok("read", || courier.source.wait_for_other_extent(None)).await;
         let work = async {
             tokio::join!(
-                courier.send_new(found.last_id + 1),
-                courier.send_inherited(found.last_id),
-                courier.send_again(),
+                courier.send_new(extent.last_id + 1),
+                courier.send_inherited(extent.last_id),
+                courier.send_retries(),
                 courier.remove_delivered(to_remove)
             );
         };
+
         tokio::select! {
             biased;
-            why = courier.watch(found) => Err(why),
+            why = courier.watch(extent) => Err(why),
             () = work => Ok(()),
         }
     })
@@ -120,7 +121,7 @@ impl Courier {
         let mut attempts = JoinSet::new();
         loop {
             let limit = self.options.concurrency;
-            let items = self.insist("read", || self.source.wait_for_items(next_id, limit)).await;
+            let items = self.until_ok("read", || self.source.wait_for_items(next_id, limit)).await;
 
             for attempt in items {
                 next_id = attempt.id + 1;
@@ -135,19 +136,19 @@ impl Courier {
         let mut attempts = JoinSet::new();
         let mut next_id = 1;
         while next_id <= last_id {
-            let Some(item) = self.insist("read", || self.source.wait_for_items(next_id, 1)).await.pop()
-            else {
-                break;
-            };
+            let next = self.until_ok("read", || self.source.wait_for_items(next_id, 1)).await.pop();
+            let Some(item) = next else { break };
+
             next_id = item.id + 1;
             if item.id <= last_id {
                 self.retry(&mut attempts, item.id, 0).await;
             }
         }
+
         attempts.join_all().await;
     }
 
-    async fn send_again(self: &Arc<Self>) {
+    async fn send_retries(self: &Arc<Self>) {
         let mut attempts = JoinSet::new();
         loop {
             let Retry { id, failures, .. } = self.next_retry().await;
@@ -161,7 +162,8 @@ impl Courier {
         let slot = acquire(&self.slots).await;
 
         // A command may have removed the item meanwhile.
-        let Some(attempt) = self.insist("read", || self.source.item(id)).await else { return };
+        let Some(attempt) = self.until_ok("read", || self.source.item(id)).await else { return };
+
         let attempt = self.clone().attempt(attempt, failures, slot);
         spawn(attempts, async move {
             attempt.await;
@@ -178,7 +180,9 @@ impl Courier {
                     self.retries().remove(&first);
                     return first;
                 }
-                Some(first) => drop(timeout_at(first.due, self.retry_added.notified()).await),
+                Some(first) => {
+                    let _is_due = timeout_at(first.due, self.retry_added.notified()).await;
+                }
                 None => self.retry_added.notified().await,
             }
         }
@@ -203,6 +207,11 @@ impl Courier {
             Err(_) => format!("it has timed out after {limit:?}"),
         };
 
+        self.schedule_retry(id, failures, &why);
+    }
+
+    /// Handles a failed attempt that has followed this many `failures`.
+    fn schedule_retry(&self, id: u64, failures: u32, why: &str) {
         let Options { first_pause, longest_pause, .. } = self.options;
         let pause = first_pause.saturating_mul(2_u32.saturating_pow(failures)).min(longest_pause);
         let failures = failures.saturating_add(1);
@@ -220,15 +229,16 @@ impl Courier {
     async fn remove_delivered(&self, mut delivered: mpsc::Receiver<u64>) {
         let mut ids = Vec::new();
         while delivered.recv_many(&mut ids, MAX_REMOVALS).await > 0 {
-            self.insist("changed", || self.source.remove(ids.clone())).await;
+            self.until_ok("changed", || self.source.remove(ids.clone())).await;
 
-            // Otherwise each new leader would deliver all items again.
+            // Check that the command works. If it removes nothing, each new leader delivers all items again.
             if let Ok(Some(Attempt { id, .. })) = self.source.item(ids[0]).await {
                 let what =
                     format!("item {id} of an outbox was delivered, but its command has not removed it");
                 self.log(&what);
                 self.report("remove", what, "Correct the release: `apply` must call the outbox's `remove`");
             }
+
             ids.clear();
         }
     }
@@ -240,8 +250,9 @@ impl Courier {
             share.set(known.len);
             sleep(gauges::INTERVAL).await;
 
-            let next = self.insist("read", || self.source.wait_for_other_extent(Some(known))).await;
-            if next.last_id < known.last_id {
+            let next = self.until_ok("read", || self.source.wait_for_other_extent(Some(known))).await;
+            let is_replaced = next.last_id < known.last_id;
+            if is_replaced {
                 return format!(
                     "an outbox was replaced by a new one, which uses the ids up to {} again. Call its `clear` instead",
                     known.last_id
@@ -252,7 +263,7 @@ impl Courier {
     }
 
     /// Repeats a call until it succeeds. Starting over would forget which items have been delivered.
-    async fn insist<'a, T>(&self, verb: &str, call: impl Fn() -> BoxedFuture<'a, Result<T>>) -> T {
+    async fn until_ok<'a, T>(&self, verb: &str, call: impl Fn() -> BoxedFuture<'a, Result<T>>) -> T {
         loop {
             let error = match call().await {
                 Ok(value) => return value,
@@ -266,6 +277,7 @@ impl Courier {
             } else if !error.is_transient() {
                 self.report("access", what, "Deliveries wait meanwhile. Correct the release");
             }
+
             sleep(self.node.policy.tick).await;
         }
     }

@@ -109,7 +109,7 @@ impl<S: Typed<Command: Send, Reply: Send>> Node<S> {
     {
         let send = Arc::new(send);
         let pending = Arc::new(pending);
-        let counted = pending.clone();
+        let pending_for_extent = pending.clone();
 
         let attempts = move |state: &S::State, ids, limit| {
             let attempt = |(id, item)| {
@@ -121,7 +121,7 @@ impl<S: Typed<Command: Send, Reply: Send>> Node<S> {
         };
         let closures = Arc::new(Closures::<S> {
             attempts: Box::new(attempts),
-            extent: Box::new(move |state| counted(state).extent),
+            extent: Box::new(move |state| pending_for_extent(state).extent),
             delivered: Box::new(delivered),
         });
 
@@ -130,7 +130,8 @@ impl<S: Typed<Command: Send, Reply: Send>> Node<S> {
             let closures = closures.clone();
             let task = move |node: Self| {
                 let shared = node.shared().clone();
-                courier::run(Box::new(TypedSource { node, closures: closures.clone() }), shared, options)
+                let source = TypedSource { node, closures: closures.clone() };
+                courier::run(Box::new(source), shared, options)
             };
             Box::pin(node.while_leader(task)) as BoxFuture<Stopped>
         };
@@ -167,7 +168,8 @@ impl<S: Typed<Command: Send, Reply: Send>> Source for TypedSource<S> {
     fn wait_for_items(&self, first_id: u64, limit: usize) -> BoxedFuture<'_, Result<Vec<Attempt>>> {
         let closures = self.closures.clone();
         let find = move |state: &S::State| {
-            Some((closures.attempts)(state, first_id..=u64::MAX, limit)).filter(|found| !found.is_empty())
+            let found = (closures.attempts)(state, first_id..=u64::MAX, limit);
+            (!found.is_empty()).then_some(found)
         };
         Box::pin(self.node.wait_from(Consistency::Stale, find))
     }
@@ -179,7 +181,10 @@ impl<S: Typed<Command: Send, Reply: Send>> Source for TypedSource<S> {
 
     fn wait_for_other_extent(&self, known: Option<Extent>) -> BoxedFuture<'_, Result<Extent>> {
         let closures = self.closures.clone();
-        let find = move |state: &S::State| Some((closures.extent)(state)).filter(|it| Some(*it) != known);
+        let find = move |state: &S::State| {
+            let extent = (closures.extent)(state);
+            (Some(extent) != known).then_some(extent)
+        };
         Box::pin(self.node.wait_from(Consistency::Stale, find))
     }
 
@@ -187,6 +192,7 @@ impl<S: Typed<Command: Send, Reply: Send>> Source for TypedSource<S> {
         let command = (self.closures.delivered)(ids.clone());
         Box::pin(async move {
             match self.node.propose_regardless_of_space(command).await {
+                // After `Error::Reply`, the command has been applied too.
                 Ok(_) | Err(Error::Reply(_)) => Ok(()),
                 // The command may be larger than the node allows.
                 Err(Error::Refused(_)) if ids.len() > 1 => {
