@@ -54,42 +54,55 @@ impl NodeShared {
     /// before the state was corrupted. It gives up once nothing has been confirmed for `patience`.
     pub(super) async fn confirm(&self, at: Index, patience: Duration) -> Result<(), Unconfirmed> {
         let restores = self.monitor.standing().restores;
-        let verdict = |standing: &Standing| match standing {
-            Standing { departure: Some(_), .. } => Some(Err(Unconfirmed::Departed)),
-            _ if standing.restores != restores || standing.is_choosing() => Some(Err(Unconfirmed::Replaced)),
-            _ if standing.matched > at.0 => Some(Ok(())),
-            _ => None,
+        let outcome = |standing: &Standing| {
+            if standing.departure.is_some() {
+                Some(Err(Unconfirmed::Departed))
+            } else if standing.restores != restores || standing.is_choosing() {
+                Some(Err(Unconfirmed::Replaced))
+            } else if standing.matched > at.0 {
+                Some(Ok(()))
+            } else {
+                None
+            }
         };
 
         // An unchanged state needs no entry. It is hashed again, because memory can fail at any time.
         let is_in_doubt = self.monitor.standing().is_in_doubt();
-        if !is_in_doubt && self.read_slowly(|replica| replica.check_at_rest()).await == Some(Some(true)) {
-            return Ok(());
+        if !is_in_doubt {
+            let still_matches = self.read_slowly(|replica| replica.check_at_rest()).await.flatten();
+            if still_matches == Some(true) {
+                return Ok(());
+            }
         }
 
         // An open comparison does not show that the cluster can still commit.
         let mut has_quorum = false;
         loop {
             let before = self.monitor.standing().clone();
-            if let Some(result) = verdict(&before) {
+            if let Some(result) = outcome(&before) {
                 return result;
             }
 
             if !has_quorum || !before.has_compared_since(at.0 + 1) {
                 has_quorum = self.open_comparison_after(at).await;
             }
-            if has_quorum && let Ok(result) = timeout(patience, self.monitor.until(verdict)).await {
+            if has_quorum && let Ok(result) = timeout(patience, self.monitor.until(outcome)).await {
                 return result;
             }
 
+            // Keep waiting for as long as the cluster confirms anything.
             let now = self.monitor.standing();
-            if now.confirmed() == before.confirmed() {
-                return Err(match (now.is_disputed(), has_quorum) {
-                    (true, _) => Unconfirmed::Disputed,
-                    (false, true) => Unconfirmed::Unanswered,
-                    (false, false) => Unconfirmed::NoQuorum,
-                });
+            if now.confirmed() != before.confirmed() {
+                continue;
             }
+
+            return Err(if now.is_disputed() {
+                Unconfirmed::Disputed
+            } else if has_quorum {
+                Unconfirmed::Unanswered
+            } else {
+                Unconfirmed::NoQuorum
+            });
         }
     }
 
@@ -97,7 +110,8 @@ impl NodeShared {
     async fn open_comparison_after(&self, at: Index) -> bool {
         loop {
             let commit = self.raft.progress().borrow().commit;
-            if self.raft.propose(Control::Compare(())).await.is_ok() {
+            let proposed = self.raft.propose(Control::Compare(())).await;
+            if proposed.is_ok() {
                 return true;
             }
 
@@ -108,7 +122,8 @@ impl NodeShared {
 
             // The reply waits for the hash, which may take longer than any request.
             let standing = self.monitor.standing();
-            if standing.has_compared_since(at.0 + 1) || standing.matched > at.0 {
+            let has_opened = standing.has_compared_since(at.0 + 1) || standing.matched > at.0;
+            if has_opened {
                 return true;
             }
         }
@@ -133,9 +148,11 @@ impl NodeShared {
                     let is_settled = self.monitor.until(|standing| (!standing.is_disputed()).then_some(()));
                     let _reminds = timeout(self.policy.tick * TICKS_PER_COMPARISON, is_settled).await;
                 }
-                // Until this node runs the others' release, every busy second makes this one depart again.
+                // Do not compare again: until this node runs the others' release, each comparison of a busy cluster
+                // makes it depart again.
                 Err(Unconfirmed::Departed) if self.policy.adopts || self.is_overruled_by_verdict() => {
-                    return self.until_not_departed().await;
+                    self.until_not_departed().await;
+                    return;
                 }
                 Err(Unconfirmed::Departed) => self.until_not_departed().await,
                 Err(Unconfirmed::Replaced | Unconfirmed::NoQuorum) => sleep(POLL).await,
@@ -146,6 +163,7 @@ impl NodeShared {
     /// Like [`NodeShared::confirm_at_start`], for a node that goes on with its own state in any case.
     pub(super) async fn assert_own_state(&self) {
         match self.confirm_briefly().await {
+            // No state can get a majority, so this node chooses its own (decision 51).
             Err(Unconfirmed::Disputed) if self.is_deadlocked() => {
                 if let Err(error) = self.keep_state_unless_departed(self.raft.id()).await {
                     warn!(node = %self.raft.id(), %error, "this node's state was not given to the other members");
@@ -162,7 +180,7 @@ impl NodeShared {
         }
     }
 
-    /// Makes the last commands a fact, so that no other release can give them another result.
+    /// Confirms the state after the last commands, so that no other release can give them another result.
     pub(super) async fn confirm_before_shutdown(&self) {
         let has_leader = self.raft.leadership().borrow().leader.is_some();
         let is_changed = self.monitor.changed_at() > self.monitor.standing().confirmed();
@@ -189,11 +207,14 @@ impl NodeShared {
     pub(super) async fn report_forever(&self) {
         let node = self.raft.id().0;
         self.propose_whatever_is_due(|standing| {
-            let report = standing.due_report(node, !self.policy.stops).map(Control::Report);
-            let matched = || standing.due_match(node).map(Control::Matched);
-            report
-                .or_else(matched)
-                .or_else(|| standing.needs_comparison(node).then_some(Control::Compare(())))
+            // A node that keeps a differing state abstains (decision 51).
+            if let Some(report) = standing.due_report(node, !self.policy.stops) {
+                return Some(Control::Report(report));
+            }
+            if let Some(matched) = standing.due_match(node) {
+                return Some(Control::Matched(matched));
+            }
+            standing.needs_comparison(node).then_some(Control::Compare(()))
         })
         .await;
     }
@@ -219,17 +240,17 @@ impl NodeShared {
             let Some(count) = self.monitor.standing().count.clone() else { continue };
             let changed_at = self.monitor.changed_at();
 
-            if changed_at <= count.confirmed.index && round == TICKS_PER_COMPARISON {
+            let is_at_rest = changed_at <= count.confirmed.index;
+            if is_at_rest && round == TICKS_PER_COMPARISON {
                 // The replica checks itself whenever it is hashed at rest.
                 let _repeated_later = self.raft.compare_state().await;
             }
 
             // Comparisons must not pile up while the members are behind.
             waited = if count.open.is_empty() { TICKS_PER_COMPARISON } else { waited + 1 };
-            if changed_at > count.latest()
-                && waited >= TICKS_PER_COMPARISON
-                && self.term_as_leader().is_some()
-            {
+            let has_waited_enough = waited >= TICKS_PER_COMPARISON;
+            let has_changed = changed_at > count.latest();
+            if has_changed && has_waited_enough && self.term_as_leader().is_some() {
                 waited = 0;
                 let _repeated_later = self.raft.propose(Control::Compare(())).await;
             }

@@ -11,7 +11,7 @@ use super::shared::{NodeShared, POLL};
 use crate::{env::RecordedHash, error::Stopped, replica::Control};
 
 /// How often a starting node asks for a comparison that nobody answers. Its peers may have turned them off.
-const UNANSWERED: u32 = 3;
+const MAX_UNANSWERED: u32 = 3;
 
 /// The pause between two hashes is at least this many times as long as a hash takes.
 const PAUSE_PER_HASH: u32 = 100;
@@ -23,13 +23,14 @@ impl NodeShared {
     /// Returns the index at which a majority had another state, unless one has shared this node's since.
     pub(super) fn outvoted_at(&self, agreement: &Agreement) -> Option<Index> {
         let is_proof = self.monitor.comparable_since().is_some_and(|since| agreement.outvoted >= since);
-        (is_proof && !self.monitor.confirms() && agreement.outvoted >= agreement.confirmed)
-            .then_some(agreement.outvoted)
+        let is_outvoted = is_proof && !self.monitor.confirms() && agreement.outvoted >= agreement.confirmed;
+        is_outvoted.then_some(agreement.outvoted)
     }
 
     /// Records the hash of the current state, so that the next start can verify its replay up to here.
     pub(super) async fn record_hash(&self) {
-        if self.read_slowly(|replica| replica.record_hash()).await.is_some() {
+        let recorded = self.read_slowly(|replica| replica.record_hash()).await;
+        if recorded.is_some() {
             self.save_hash().await;
         }
     }
@@ -37,17 +38,21 @@ impl NodeShared {
     /// Waits until a majority has the same state, or no member is known to have another.
     pub(super) async fn until_majority_agrees(&self) {
         let from = self.raft.progress().borrow().applied;
+        let compares_outside_log = || self.monitor.comparable_since().is_some() && !self.monitor.confirms();
+
         let mut unanswered = 0;
-        while self.monitor.comparable_since().is_some() && !self.monitor.confirms() && unanswered < UNANSWERED
-        {
+        while compares_outside_log() && unanswered < MAX_UNANSWERED {
             let was_applied = self.raft.propose(Control::Compare(())).await.is_ok();
+
             // This waits for the node's own hash, which can take longer than a read may.
             while self.raft.read(|_| ()).await.is_err() {
                 sleep(POLL).await;
             }
-            let patience = match self.agreement().disputed > from {
-                true => self.check_interval() * TICKS_PER_COMPARISON,
-                false => self.policy.tick + self.monitor.hashed().took * 2,
+
+            let patience = if self.agreement().disputed > from {
+                self.check_interval() * TICKS_PER_COMPARISON
+            } else {
+                self.policy.tick + self.monitor.hashed().took * 2
             };
             let confirmed = async {
                 while self.agreement().confirmed <= from && !self.monitor.confirms() {
@@ -57,7 +62,9 @@ impl NodeShared {
             if timeout(patience, confirmed).await.is_ok() {
                 return;
             }
-            if self.agreement().disputed <= from {
+
+            let is_disputed = self.agreement().disputed > from;
+            if !is_disputed {
                 unanswered += u32::from(was_applied);
             } else if self.has_arbitrary_hash().await {
                 return;
@@ -76,6 +83,7 @@ impl NodeShared {
     pub(super) async fn stop_if_outvoted(&self) {
         let is_outvoted = |agreement: &Agreement| self.outvoted_at(agreement).is_some();
         let outvoted = self.raft.agreement().wait_for(is_outvoted).await.map(|found| found.outvoted);
+
         if let Ok(index) = outvoted
             && !self.has_arbitrary_hash().await
         {
@@ -84,14 +92,16 @@ impl NodeShared {
             self.save_hash().await;
             self.stop(Stopped::Diverged { node: self.raft.id(), index }).await;
         }
+
         pending::<()>().await;
     }
 
     pub(super) async fn has_arbitrary_hash(&self) -> bool {
-        if !self.is_hash_arbitrary.load(Relaxed)
-            && self.read_slowly(|replica| replica.has_arbitrary_hash()).await == Some(true)
-        {
-            self.is_hash_arbitrary.store(true, Relaxed);
+        if !self.is_hash_arbitrary.load(Relaxed) {
+            let is_arbitrary = self.read_slowly(|replica| replica.has_arbitrary_hash()).await;
+            if is_arbitrary == Some(true) {
+                self.is_hash_arbitrary.store(true, Relaxed);
+            }
         }
         self.is_hash_arbitrary.load(Relaxed)
     }
@@ -114,6 +124,7 @@ impl NodeShared {
         let mut work = 0;
         for tick in (1..=TICKS_PER_COMPARISON).cycle() {
             sleep(self.check_interval()).await;
+
             // A cluster that only waits for a timer is at rest.
             let applied = self.raft.progress().borrow().applied;
             let work_now = applied.0.saturating_sub(self.monitor.stopwatch.idle_ticks());
@@ -121,15 +132,16 @@ impl NodeShared {
             work = work.max(work_now);
 
             let is_comparison = tick == TICKS_PER_COMPARISON;
-            if (is_busy || is_comparison) && self.raft.compare_state().await.is_ok() {
-                self.save_hash().await;
+            if is_busy || is_comparison {
+                let compared = self.raft.compare_state().await;
+                if compared.is_ok() {
+                    self.save_hash().await;
+                }
             }
+
             // Replicas that are at rest hash at the same index, and need no entry for that.
-            if is_comparison
-                && is_busy
-                && self.term_as_leader().is_some()
-                && self.monitor.comparable_since().is_some()
-            {
+            let needs_entry = is_comparison && is_busy;
+            if needs_entry && self.term_as_leader().is_some() && self.monitor.comparable_since().is_some() {
                 let _repeated_later = self.raft.propose(Control::Compare(())).await;
             }
         }
@@ -147,8 +159,9 @@ impl NodeShared {
     async fn save_hash(&self) {
         let update = |stored: &mut Option<RecordedHash>| {
             let hashed = self.monitor.hashed();
-            *stored = hashed.recorded_hash.or(*stored).filter(|_| !hashed.is_wrong);
+            *stored = if hashed.is_wrong { None } else { hashed.recorded_hash.or(*stored) };
         };
+
         if let Err(error) = self.file.update_recorded_hash(update).await {
             warn!(node = %self.raft.id(), %error, "cannot record the state's hash in the node file");
         }

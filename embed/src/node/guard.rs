@@ -42,17 +42,20 @@ impl Guard {
         self.obsolete.fetch_max(index.0, Relaxed);
     }
 
-    /// A node that does not compare, or that keeps a differing state, vouches for itself.
-    const fn is_on(&self) -> bool {
+    /// A node that does not compare, or that keeps a differing state, stores its state without a confirmation.
+    const fn is_enabled(&self) -> bool {
         self.policy.compares && self.policy.stops
+    }
+
+    fn node(&self) -> Option<Arc<NodeShared>> {
+        self.node.get().and_then(Weak::upgrade)
     }
 }
 
 impl SnapshotGuard for Guard {
     fn approve(&self, at: Index, is_for_peer: bool) -> BoxFuture<Result<(), String>> {
-        let needs_confirmation = self.is_on() && self.monitor.confirms();
-        let node = self.node.get().and_then(Weak::upgrade);
-
+        let needs_confirmation = self.is_enabled() && self.monitor.confirms();
+        let node = self.node();
         let is_withdrawn = self.monitor.is_withdrawn.get();
 
         Box::pin(async move {
@@ -64,17 +67,18 @@ impl SnapshotGuard for Guard {
             }
             let node = node.ok_or("the node is starting")?;
 
+            // The chosen member writes its snapshot first. Only then does its report confirm that state.
             let hold = node.monitor.standing().hold().cloned();
-            if hold
-                .is_some_and(|hold| hold.keeps_state && hold.node == node.raft.id().0 && hold.index <= at.0)
-            {
+            let is_chosen = hold
+                .is_some_and(|hold| hold.keeps_state && hold.node == node.raft.id().0 && hold.index <= at.0);
+            if is_chosen {
                 return Ok(());
             }
 
             match node.confirm(at, node.check_interval() * TICKS_PER_COMPARISON).await {
                 // The peer may be the one that a quorum lacks.
                 Err(Unconfirmed::NoQuorum) if is_for_peer => Ok(()),
-                // So it may if a voter commits but has no state. Tables have no earlier snapshot to send instead.
+                // The same holds if a voter commits but has no state. Tables have no earlier snapshot to send instead.
                 Err(Unconfirmed::Unanswered)
                     if is_for_peer && node.kind.is_on_disk() && node.monitor.standing().has_voter_aside() =>
                 {
@@ -86,7 +90,10 @@ impl SnapshotGuard for Guard {
     }
 
     fn is_in_doubt(&self) -> bool {
-        self.monitor.is_withdrawn.get() || (self.is_on() && self.monitor.standing().is_in_doubt())
+        if self.monitor.is_withdrawn.get() {
+            return true;
+        }
+        self.is_enabled() && self.monitor.standing().is_in_doubt()
     }
 
     fn obsolete_through(&self) -> Index {
@@ -101,9 +108,7 @@ impl SnapshotGuard for Guard {
     }
 
     fn leave_room(&self, state: Box<dyn Frozen>) -> Box<dyn Frozen> {
-        let Some(meter) = self.node.get().and_then(Weak::upgrade).map(|node| node.meter.clone()) else {
-            return state;
-        };
+        let Some(meter) = self.node().map(|node| node.meter.clone()) else { return state };
 
         // A snapshot may use most of the reserve, because it lets the log go.
         let has_room = move || meter.log_space().is_none_or(|space| space.free >= space.reserve() / 4);
@@ -111,18 +116,19 @@ impl SnapshotGuard for Guard {
     }
 
     fn turn_length(&self, bytes: u64) -> Option<Duration> {
-        // A node that keeps a differing state must restart from that. One without a hash accepts any state.
         let is_large = bytes >= self.policy.large_state_bytes.unwrap_or(LARGE_STATE_BYTES);
-        (is_large && self.policy.stops && self.monitor.confirms()).then(|| large_state::turn_length(bytes))
+
+        // A node that keeps a differing state must restart from that. One without a hash accepts any state.
+        let takes_turns = is_large && self.policy.stops && self.monitor.confirms();
+        takes_turns.then(|| large_state::turn_length(bytes))
     }
 
     fn time_until_turn(&self, length: Duration) -> Duration {
-        let node = self.node.get().and_then(Weak::upgrade);
-        node.map_or(Duration::ZERO, |node| node.time_until_turn(length))
+        self.node().map_or(Duration::ZERO, |node| node.time_until_turn(length))
     }
 
     fn snapshot_sources(&self) -> BoxFuture<Vec<NodeId>> {
-        let node = self.node.get().and_then(Weak::upgrade);
+        let node = self.node();
         Box::pin(async move {
             let Some(node) = node else { return Vec::new() };
             node.snapshot_sources().await

@@ -32,6 +32,7 @@ impl NodeShared {
 
     async fn keep(&self, keep: Keep) -> Result<()> {
         let member = NodeId(keep.member);
+
         self.raft.read(|_| ()).await?;
         let Some(before) = self.monitor.standing().count.clone() else {
             return Err(Error::Refused(format!(
@@ -39,7 +40,8 @@ impl NodeShared {
                  called since"
             )));
         };
-        if !before.voters.contains(&member.0) && !before.learners.contains(&member.0) {
+        let is_member = before.voters.contains(&member.0) || before.learners.contains(&member.0);
+        if !is_member {
             return Err(MembershipError::NotFound.into());
         }
 
@@ -53,13 +55,17 @@ impl NodeShared {
             let count = standing.count.as_ref().filter(|_| !standing.is_choosing())?;
             Some(count.obsolete > began)
         });
-        tokio::select! {
+        let is_chosen = tokio::select! {
             biased;
-            is_chosen = outcome => is_chosen.then_some(()).ok_or_else(|| {
-                Error::Unavailable(format!("node {member} has not written a snapshot of its state; check that it runs"))
-            }),
-            stopped = self.raft.stopped() => Err(Error::Unknown(stopped.to_string())),
+            is_chosen = outcome => is_chosen,
+            stopped = self.raft.stopped() => return Err(Error::Unknown(stopped.to_string())),
+        };
+
+        if !is_chosen {
+            let why = format!("node {member} has not written a snapshot of its state; check that it runs");
+            return Err(Error::Unavailable(why));
         }
+        Ok(())
     }
 
     /// Does this node's part in each hold. Never returns.
@@ -79,6 +85,7 @@ impl NodeShared {
                 }
                 self.end_hold(&hold, 0).await;
             };
+
             tokio::select! {
                 biased;
                 () = self.until_ended(&hold) => {}
@@ -90,7 +97,8 @@ impl NodeShared {
     /// Returns once nothing on this node is going to end its hold.
     async fn finish_own(&self, hold: &Hold) {
         if !hold.keeps_state {
-            // If no switch is running, the hold is that of an earlier run, or of an attempt that has timed out.
+            // Wait for a running switch. If there is none, the hold is that of an earlier run, or of an attempt that has
+            // timed out.
             drop(self.switching.lock().await);
             return;
         }
@@ -100,7 +108,7 @@ impl NodeShared {
             return;
         }
 
-        // A confirmation would let the step stand, which this state lacks.
+        // A confirmation would let the undecided step stand, although this state lacks its effect.
         if !self.monitor.standing().is_decided() {
             return;
         }
@@ -109,7 +117,8 @@ impl NodeShared {
         let node = self.raft.id();
         self.monitor.set_chosen_at(hold.index);
         if let Err(error) = self.raft.snapshot().await {
-            return warn!(%node, %error, "this node's state cannot be kept");
+            warn!(%node, %error, "this node's state cannot be kept");
+            return;
         }
 
         info!(%node, "this node's state replaces any other");
@@ -127,12 +136,17 @@ impl NodeShared {
             sleep(self.policy.tick).await;
 
             // A new leader has heard from nobody yet.
-            if term.is_some()
-                && term == self.term_as_leader()
-                && let Ok(status) = self.raft.status().await
-                && (Instant::now() >= deadline || !status.answering.contains(&NodeId(hold.node)))
-            {
-                return warn!(node = %self.raft.id(), "resuming commands, because node {} has not done so", hold.node);
+            let has_led_for_a_tick = term.is_some() && term == self.term_as_leader();
+            if !has_led_for_a_tick {
+                continue;
+            }
+
+            let Ok(status) = self.raft.status().await else { continue };
+            let is_late = Instant::now() >= deadline;
+            let is_silent = !status.answering.contains(&NodeId(hold.node));
+            if is_late || is_silent {
+                warn!(node = %self.raft.id(), "resuming commands, because node {} has not done so", hold.node);
+                return;
             }
         }
     }

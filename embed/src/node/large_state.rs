@@ -43,11 +43,12 @@ impl NodeShared {
         }
 
         let confirmed = self.monitor.standing().count.as_ref().map(|count| count.confirmed.clone());
+        let Some(confirmed) = confirmed else { return Vec::new() };
 
         // If most voters abstain, nothing shows that they have the state that this node has hashed.
-        let Some(confirmed) = confirmed.filter(|it| it.hash.is_some() || !self.policy.compares) else {
+        if self.policy.compares && confirmed.hash.is_none() {
             return Vec::new();
-        };
+        }
 
         // If this release could not read another's snapshot, that would only show at the next start.
         let mut sources =

@@ -30,10 +30,13 @@ impl NodeShared {
         loop {
             let Departure { index, cause, .. } = self.monitor.until(|standing| standing.departure).await;
             let node = self.raft.id();
-            if !self.policy.stops && !cause.is_binding() {
+
+            let keeps_own_state = !self.policy.stops && !cause.is_binding();
+            if keeps_own_state {
                 error!(%node, %index, "this node serves another state than its cluster has confirmed");
-                let has_ended =
-                    |it: &Standing| it.departure.is_none_or(|it| it.cause.is_binding()).then_some(());
+                let has_ended = |standing: &Standing| {
+                    standing.departure.is_none_or(|departure| departure.cause.is_binding()).then_some(())
+                };
                 self.monitor.until(has_ended).await;
                 self.leave_the_past().await;
                 continue;
@@ -48,14 +51,18 @@ impl NodeShared {
             if let Some(reason) = self.reason_to_stop(departure, is_on_probation) {
                 return self.stop_and_wait(reason).await;
             }
-            if self.read_slowly(|replica| replica.takes_snapshots()).await == Some(false) {
+
+            let takes_snapshots = self.read_slowly(|replica| replica.takes_snapshots()).await;
+            if takes_snapshots == Some(false) {
                 return self.stop_and_wait(Stopped::Diverged { node, index: Index(index) }).await;
             }
 
             if departure.cause != Cause::Damage {
                 error!(%node, %index, "this node's state is not the confirmed one; it serves nothing until it has a peer's");
             }
+
             let began = Instant::now();
+            // Only the last branch ever completes. The others run for as long as the repair does.
             tokio::select! {
                 biased;
                 () = self.avoid_leadership() => {}
@@ -63,6 +70,7 @@ impl NodeShared {
                 () = self.announce_if_rolled_back() => {}
                 () = self.replace_state(departure) => {}
             }
+
             match departure.cause {
                 Cause::Hash => repaired_at = Some(Instant::now()),
                 Cause::Choice | Cause::Damage => {}
@@ -98,6 +106,7 @@ impl NodeShared {
 
     async fn fetch_intact_state(&self) {
         self.move_past_own_snapshot().await;
+
         let confirmed = Index(self.monitor.standing().confirmed());
         if let Err(error) = self.raft.replace_state(self.sources(), confirmed).await {
             warn!(node = %self.raft.id(), %error, "no peer has sent a state to replace the damaged one");
@@ -109,6 +118,7 @@ impl NodeShared {
             let applied = self.raft.progress().borrow().applied;
             let has_caught_up =
                 timeout(self.policy.tick * TICKS_PER_COMPARISON, self.until_caught_up()).await.is_ok();
+
             // The other members may run the same release, and have stopped already.
             if has_caught_up || self.raft.progress().borrow().applied == applied {
                 return;
@@ -119,15 +129,21 @@ impl NodeShared {
     /// Returns why a repair would not help, or would only hide a faulty release.
     fn reason_to_stop(&self, departure: Departure, is_on_probation: bool) -> Option<Stopped> {
         let is_alone =
-            self.monitor.standing().count.as_ref().is_some_and(|it| it.voters == [self.raft.id().0]);
+            self.monitor.standing().count.as_ref().is_some_and(|count| count.voters == [self.raft.id().0]);
+
+        // A peer's snapshot would hide a changed `apply`, so a bad release would spread (decision 51).
         let is_release_wrong = !self.has_started.get() && !departure.is_inherited;
-        let is_excused = self.policy.adopts
-            || match departure.cause {
-                Cause::Hash => false,
-                Cause::Failure(_) => !is_release_wrong,
-                Cause::Choice | Cause::Verdict { .. } | Cause::Damage => true,
-            };
-        if !is_alone && (is_excused || !(is_release_wrong || is_on_probation)) {
+        let is_suspect = is_release_wrong || is_on_probation;
+
+        // An overruled replica fetches a state however often that happens, unless it is starting and its failure
+        // contradicts a confirmed hash (decision 53).
+        let is_cause_excused = match departure.cause {
+            Cause::Hash => false,
+            Cause::Failure(_) => !is_release_wrong,
+            Cause::Choice | Cause::Verdict { .. } | Cause::Damage => true,
+        };
+        let may_fetch = self.policy.adopts || is_cause_excused || !is_suspect;
+        if may_fetch && !is_alone {
             return None;
         }
 
@@ -142,25 +158,29 @@ impl NodeShared {
         }
 
         let index = Index(departure.index);
-        let is_own_past =
-            !self.has_started.get() && (is_alone || (self.has_run_before && departure.is_in_replay));
-        Some(match (is_alone && self.policy.adopts, is_own_past) {
-            (true, _) => Stopped::Incompatible {
-                why: format!(
-                    "it does not reproduce the state at index {index}, and has no peer to adopt it from. Start the \
-                     release that has computed that state once with `adopt_confirmed_state(true)` and shut it down, \
-                     which saves the state"
-                ),
-            },
-            (false, true) => Stopped::StateChanged { index: Some(index), part: None },
-            (false, false) => Stopped::Diverged { node: self.raft.id(), index },
-        })
+        if is_alone && self.policy.adopts {
+            let why = format!(
+                "it does not reproduce the state at index {index}, and has no peer to adopt it from. Start the \
+                 release that has computed that state once with `adopt_confirmed_state(true)` and shut it down, \
+                 which saves the state"
+            );
+            return Some(Stopped::Incompatible { why });
+        }
+
+        let is_replaying_own_log = self.has_run_before && departure.is_in_replay;
+        let is_own_past = is_alone || is_replaying_own_log;
+        if !self.has_started.get() && is_own_past {
+            Some(Stopped::StateChanged { index: Some(index), part: None })
+        } else {
+            Some(Stopped::Diverged { node: self.raft.id(), index })
+        }
     }
 
     /// Hands leadership to a member with the confirmed state, because replies come from the leader. Never returns.
     async fn avoid_leadership(&self) {
         for attempt in 0_u32.. {
             self.until_leading().await;
+
             let sources = self.sources();
             if let Some(successor) = sources.get(attempt as usize % sources.len().max(1)) {
                 let _repeated = self.raft.transfer_leadership(Some(*successor)).await;
@@ -183,7 +203,8 @@ impl NodeShared {
 
     /// In a rollback, stops the newer release from proposing more commands that this one cannot decode. Never returns.
     async fn announce_if_rolled_back(&self) {
-        if self.policy.adopts && self.release <= self.monitor.version() {
+        let is_rollback = self.policy.adopts && self.release <= self.monitor.version();
+        if is_rollback {
             self.announce().await;
         }
         pending::<()>().await;
@@ -200,43 +221,53 @@ impl NodeShared {
         let mut waiting_since = Instant::now();
         for attempt in 1_u32.. {
             let current = self.monitor.standing().clone();
-            let Some(Departure { index, .. }) = current.departure.filter(|_| current.restores == restores)
-            else {
-                return info!(%node, "this node's state was replaced by the confirmed one");
+            let is_restored = current.restores != restores;
+            let Some(Departure { index, .. }) = current.departure.filter(|_| !is_restored) else {
+                info!(%node, "this node's state was replaced by the confirmed one");
+                return;
             };
 
             self.move_past_own_snapshot().await;
-            let Err(error) = self.raft.replace_state(self.sources(), Index(index)).await else {
-                // Whatever has kept it from taking effect may do so again.
-                let is_restored = self.monitor.until(|it| (it.restores != restores).then_some(()));
+            let fetched = self.raft.replace_state(self.sources(), Index(index)).await;
+            let Err(error) = fetched else {
+                // The snapshot may have no effect, and for a reason that lasts. So the next attempt waits.
+                let restored = self.monitor.until(|standing| (standing.restores != restores).then_some(()));
                 let pause = self.policy.tick / 10 * attempt.min(MAX_ATTEMPTS_COUNTED).pow(2);
-                let _retries = timeout(pause, is_restored).await;
+                let _retries = timeout(pause, restored).await;
                 continue;
             };
             warn!(%node, %error, "{}", self.repair_problem());
+
             let may_choose = self.policy.adopts || departure.cause.is_outcome();
             if may_choose && waiting_since.elapsed() >= self.policy.tick * TICKS_BEFORE_CHOICE {
                 self.choose_remaining_state().await;
                 waiting_since = Instant::now();
             }
 
-            let is_overruled = self.monitor.until(|it| (it.departure != current.departure).then_some(()));
-            let _retries = timeout(self.policy.tick * attempt.min(TICKS_PER_COMPARISON), is_overruled).await;
+            let changed =
+                self.monitor.until(|standing| (standing.departure != current.departure).then_some(()));
+            let _retries = timeout(self.policy.tick * attempt.min(TICKS_PER_COMPARISON), changed).await;
         }
     }
 
-    /// The store takes only a snapshot that is newer than its own, and no peer has one if the log ends there.
+    /// Appends an entry if the log ends at this node's snapshot. The store takes only a newer snapshot, and no peer
+    /// would have one.
     async fn move_past_own_snapshot(&self) {
-        if self.raft.status().await.is_ok_and(|status| status.raft.snapshot.index >= status.raft.commit) {
+        let ends_at_snapshot =
+            self.raft.status().await.is_ok_and(|status| status.raft.snapshot.index >= status.raft.commit);
+        if ends_at_snapshot {
             let _repeated = self.raft.propose(Control::Compare(())).await;
             let _until_applied = self.raft.read(|_| ()).await;
         }
     }
 
-    /// Halfway through a rollback, the two releases tie, and this node has no state to vote with. Never returns.
+    /// Chooses a state in each dispute that lasts. Never returns.
+    ///
+    /// Halfway through a rollback, the two releases tie, and this node has no state to vote with.
     async fn end_disputes(&self) {
         loop {
             self.monitor.until(|standing| standing.is_disputed().then_some(())).await;
+
             let is_settled = self.monitor.until(|standing| (!standing.is_disputed()).then_some(()));
             if timeout(self.policy.tick, is_settled).await.is_err() {
                 self.choose_remaining_state().await;
@@ -251,7 +282,7 @@ impl NodeShared {
         let reports = count.iter().flat_map(|count| &count.open).flat_map(|comparison| &comparison.reports);
         let members = reports.filter(|report| report.hash.is_some()).map(|report| NodeId(report.node));
 
-        // Replies have come from the leader.
+        // Prefer the leader's state, so that the replies that it has given still hold.
         let leader = self.raft.leadership().borrow().leader;
         let Some(member) = members.max_by_key(|member| Some(*member) == leader) else { return };
 
@@ -265,10 +296,13 @@ impl NodeShared {
         let standing = self.monitor.standing();
         let mut members =
             standing.count.as_ref().map(|count| count.confirmed.members.clone()).unwrap_or_default();
+
+        // The witness comes first: it has the outcome that the verdict has given the step.
         if let Some(Departure { cause: Cause::Verdict { witness, .. }, .. }) = standing.departure {
             members.retain(|member| *member != witness);
             members.insert(0, witness);
         }
+
         members.into_iter().map(NodeId).filter(|member| *member != self.raft.id()).collect()
     }
 
@@ -279,11 +313,8 @@ impl NodeShared {
                 "this node's state is damaged, and it waits for a snapshot from one of the nodes [{}]",
                 sources.join(", ")
             );
-            return Problem::new(
-                ProblemKind::Damaged,
-                what,
-                "Check the disk. If all members are damaged, restore a backup",
-            );
+            let advice = "Check the disk. If all members are damaged, restore a backup";
+            return Problem::new(ProblemKind::Damaged, what, advice);
         }
 
         let what = format!(
@@ -295,7 +326,8 @@ impl NodeShared {
         Problem::new(ProblemKind::Diverged, what, advice)
     }
 
-    /// On a node that has gone on with another state than was confirmed, makes sure that no start replays that past.
+    /// Takes a snapshot and drops the log, so that no start replays the entries at which this node has gone on with
+    /// another state than the confirmed one.
     pub(super) async fn leave_the_past(&self) {
         self.guard.drop_log_through(self.raft.progress().borrow().applied);
         if let Err(error) = self.raft.snapshot().await {

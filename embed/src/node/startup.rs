@@ -20,6 +20,7 @@ impl NodeShared {
     async fn prepare_silently(&self, members: &Client, initial_hash: Option<u64>) {
         // A snapshot may have skipped the entry of the recorded hash.
         self.monitor.set_replaying(false);
+
         self.until_caught_up().await;
         self.monitor.until_decided().await;
         self.monitor.until(|_| (!self.monitor.is_withdrawn.get()).then_some(())).await;
@@ -28,15 +29,18 @@ impl NodeShared {
         while !has_published(members).await {
             sleep(POLL).await;
         }
+
         if self.submitter.envelopes().needs_time() {
             // If this fails, the node still serves reads, and its commands wait for a later survey.
             self.submitter.envelopes().clock.refresh().await;
         }
+
         self.check_declared_tables().await;
         self.establish_formats().await;
 
         let recorded = self.inspect(|replica| replica.initial_hash()).await.unwrap_or_default();
-        if initial_hash.zip(recorded).is_some_and(|(ours, recorded)| ours != recorded) {
+        let differs = initial_hash.zip(recorded).is_some_and(|(ours, recorded)| ours != recorded);
+        if differs {
             warn!(
                 node = %self.raft.id(),
                 "this node's initial state is ignored, because the cluster was formed with another one; use a \
@@ -54,7 +58,7 @@ impl NodeShared {
         }
     }
 
-    /// Stops the node if a pending timer would do that later, when a rollback may no longer be possible.
+    /// Stops the node now if a pending timer would stop it later, when a rollback may no longer be possible.
     async fn check_timers(&self) {
         loop {
             match self.read_slowly(|replica| replica.check_timers()).await {
@@ -67,7 +71,7 @@ impl NodeShared {
 
     async fn check_state(&self) {
         if self.policy.stops {
-            // Both end at the gate.
+            // Before the gate of decision 51, hashes are compared outside the log. The wait ends at the gate.
             tokio::select! {
                 biased;
                 () = self.stop_if_outvoted() => {}
@@ -75,10 +79,14 @@ impl NodeShared {
             }
         }
 
-        match (self.monitor.confirms(), self.policy.stops) {
-            (true, true) => self.confirm_at_start().await,
-            (true, false) => self.assert_own_state().await,
-            (false, _) => {}
+        if !self.monitor.confirms() {
+            return;
+        }
+
+        if self.policy.stops {
+            self.confirm_at_start().await;
+        } else {
+            self.assert_own_state().await;
         }
     }
 }

@@ -14,7 +14,8 @@ impl NodeShared {
     /// Stops the node if the tables that its release declares do not fit the rows, or would not after its migration.
     pub(super) async fn check_declared_tables(&self) {
         let will_switch = self.release > self.monitor.version();
-        self.check_release(if will_switch { Check::AllRows } else { Check::SomeRows }).await;
+        let check = if will_switch { Check::AllRows } else { Check::SomeRows };
+        self.check_release(check).await;
     }
 
     /// Stops the node if its release would not have computed its state, which must be the confirmed one.
@@ -31,9 +32,10 @@ impl NodeShared {
 
         loop {
             self.until_not_departed().await;
+
             let envelope = self.submitter.envelopes().for_rehearsal();
-            let verdict = match self.read_slowly(move |replica| replica.check_release(check, envelope)).await
-            {
+            let started = self.read_slowly(move |replica| replica.check_release(check, envelope)).await;
+            let verdict = match started {
                 Some(Some(running)) => running.await,
                 Some(None) => Verdict::Passed,
                 None => Verdict::Interrupted,

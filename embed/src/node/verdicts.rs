@@ -20,6 +20,20 @@ const REBUILD_ATTEMPTS: u32 = 3;
 /// For this many ticks after a voter has missed a deadline, the leader does not wait for its votes.
 const LATE_TICKS: u32 = 10;
 
+/// A voter that has missed the deadline for a vote.
+struct LateVoter {
+    id: u64,
+    since: Instant,
+}
+
+/// How the leader's wait for the votes on a step has ended.
+enum Tally {
+    /// The leader may propose this verdict.
+    Due(Verdict),
+    /// The step is no longer the first undecided one.
+    Decided,
+}
+
 impl NodeShared {
     // ---- on every voter ----
 
@@ -27,6 +41,7 @@ impl NodeShared {
     pub(super) async fn vote_forever(&self) {
         let node = self.raft.id().0;
         self.propose_whatever_is_due(|standing| {
+            // A success outranks a failure, because its reply may have left (decision 53).
             let objection = standing.due_objection(node).map(Control::Verdict);
             objection.or_else(|| standing.due_vote(node).map(Control::Vote))
         })
@@ -57,7 +72,8 @@ impl NodeShared {
         loop {
             let first = self.monitor.standing().first_undecided();
             let changed = self.monitor.until(|standing| {
-                (standing.first_undecided() != first || failed(standing) > counted).then(|| failed(standing))
+                let has_changed = standing.first_undecided() != first || failed(standing) > counted;
+                has_changed.then_some(())
             });
 
             match first {
@@ -67,21 +83,24 @@ impl NodeShared {
                         continue;
                     }
                 }
-                None => drop(changed.await),
+                None => changed.await,
             }
 
             self.monitor.problems.clear("verdict", ProblemKind::Undecided);
+
             let total = failed(&self.monitor.standing()).max(counted);
-            self.raft.count_failed_steps(total - std::mem::replace(&mut counted, total));
+            self.raft.count_failed_steps(total - counted);
+            counted = total;
         }
     }
 
     async fn report_undecided(&self, step: Step) {
         let count = self.monitor.standing().count.clone().unwrap_or_default();
         let obstacle = count.verdicts.check_failure(step, &count.voters, &count.voters).err();
+        let needs_other_build = obstacle == Some(Obstacle::OtherBuild);
         let Step { index, position } = step;
 
-        let problem = if obstacle == Some(Obstacle::OtherBuild) {
+        let problem = if needs_other_build {
             let what = format!(
                 "a step at index {index} has failed here, but another build may have acknowledged it"
             );
@@ -96,10 +115,12 @@ impl NodeShared {
         };
 
         // No other member is going to run that build.
-        if obstacle == Some(Obstacle::OtherBuild) && count.voters == [self.raft.id().0] {
+        let is_alone = count.voters == [self.raft.id().0];
+        if needs_other_build && is_alone {
             let why = format!("{}; {problem}", self.explain_failure(step));
             return self.stop_and_wait(Stopped::Incompatible { why }).await;
         }
+
         error!(node = %self.raft.id(), "this node serves nothing: {problem}");
         self.monitor.problems.set("verdict", problem);
     }
@@ -122,6 +143,7 @@ impl NodeShared {
                 let Some(term) = term else { return pending().await };
                 tokio::join!(self.claim_replies(term.0), self.declare_failures(term.0));
             };
+
             tokio::select! {
                 biased;
                 () = changed => {}
@@ -130,7 +152,7 @@ impl NodeShared {
         }
     }
 
-    /// Says in the log that this build replies, unless it does already. Never returns.
+    /// Records in the log that this build replies, unless the log already says so. Never returns.
     async fn claim_replies(&self, term: u64) {
         let build = self.policy.build;
         self.propose_whatever_is_due(|standing| {
@@ -141,50 +163,57 @@ impl NodeShared {
         .await;
     }
 
-    /// Declares the steps failed that have failed here and on the others. Never returns.
+    /// Gives the verdict on the steps that have failed here and on the other voters. Never returns.
     async fn declare_failures(&self, term: u64) {
         let node = self.raft.id().0;
-        // The voters that have missed a deadline, and when. One whose state machine is stuck must not delay every verdict.
-        let mut late: Vec<(u64, Instant)> = Vec::new();
+        // A voter whose state machine is stuck must not delay every verdict.
+        let mut late: Vec<LateVoter> = Vec::new();
         loop {
             let first = self.monitor.until(Standing::first_undecided).await;
             let deadline = Instant::now() + self.policy.tick;
 
+            // Waiting for every voter would turn one dead machine and one bad command into an outage (decision 53).
             let silent = self.silent_members().await;
-            late.retain(|(_, since)| since.elapsed() < self.policy.tick * LATE_TICKS);
-            let waived: Vec<_> = late.iter().map(|(voter, _)| *voter).chain(silent.iter().copied()).collect();
+            late.retain(|voter| voter.since.elapsed() < self.policy.tick * LATE_TICKS);
+            let waived: Vec<_> = late.iter().map(|voter| voter.id).chain(silent.iter().copied()).collect();
 
-            let find = |waived: &[u64], standing: &Standing| -> Option<Option<Verdict>> {
-                let is_over = standing.first_undecided() != Some(first);
-                if is_over { Some(None) } else { standing.due_failure(node, term, waived).map(Some) }
+            let tally_without = |waived: &[u64], standing: &Standing| {
+                if standing.first_undecided() != Some(first) {
+                    return Some(Tally::Decided);
+                }
+                standing.due_failure(node, term, waived).map(Tally::Due)
             };
-            let verdict = match timeout_at(deadline, self.monitor.until(|it| find(&waived, it))).await {
-                Ok(verdict) => verdict,
+            let votes = self.monitor.until(|standing| tally_without(&waived, standing));
+            let tally = match timeout_at(deadline, votes).await {
+                Ok(tally) => tally,
+                // After the deadline, the missing voters are waived too.
                 Err(_) => {
                     let missing = self.monitor.standing().voters_without(first);
                     let answering = missing.into_iter().filter(|voter| !silent.contains(voter));
-                    late = answering.map(|voter| (voter, Instant::now())).collect();
-                    self.monitor.until(|it| find(&it.voters(), it)).await
+                    late = answering.map(|id| LateVoter { id, since: Instant::now() }).collect();
+                    self.monitor.until(|standing| tally_without(&standing.voters(), standing)).await
                 }
             };
 
-            // A voter has objected, so wait for all voters again.
-            let Some(verdict) = verdict else {
+            let Tally::Due(verdict) = tally else {
+                // A voter has objected, so wait for all voters again.
                 late.clear();
                 continue;
             };
             let missing = self.monitor.standing().voters_without(first);
-            late.retain(|(voter, _)| missing.contains(voter));
+            late.retain(|voter| missing.contains(&voter.id));
 
             // A voter that has returned in the meantime may be able to apply the step.
             let still_silent = self.silent_members().await;
-            if missing.iter().any(|voter| silent.contains(voter) && !still_silent.contains(voter)) {
+            let has_returned = |voter: &u64| silent.contains(voter) && !still_silent.contains(voter);
+            if missing.iter().any(has_returned) {
                 continue;
             }
 
             let _repeated = self.raft.propose(Control::Verdict(verdict)).await;
-            let is_applied = self.monitor.until(|it| (it.first_undecided() != Some(first)).then_some(()));
-            let _repeated = timeout(self.policy.tick, is_applied).await;
+            let applied =
+                self.monitor.until(|standing| (standing.first_undecided() != Some(first)).then_some(()));
+            let _repeated = timeout(self.policy.tick, applied).await;
         }
     }
 
@@ -208,11 +237,13 @@ impl NodeShared {
         let mut failed_attempts = 0;
         loop {
             // A replica that has departed gets a peer's state in any case.
-            let is_due = |it: &Standing| it.broken_at.filter(|_| !self.monitor.is_withdrawn.get());
+            let is_due =
+                |standing: &Standing| standing.broken_at.filter(|_| !self.monitor.is_withdrawn.get());
             let index = Index(self.monitor.until(is_due).await);
 
             let origin = self.monitor.origin.get();
-            let Err(error) = self.raft.rebuild_state(origin).await else {
+            let rebuilt = self.raft.rebuild_state(origin).await;
+            let Err(error) = rebuilt else {
                 failed_attempts = 0;
                 continue;
             };

@@ -84,19 +84,26 @@ impl NodeShared {
 
         // If the gate has only just been passed, the others are announcing themselves.
         for _ in 0..TICKS_PER_COMPARISON {
-            match self.due(Cause::Operator).await? {
-                _ if self.monitor.version() >= self.release => break,
+            let due = self.due(Cause::Operator).await?;
+            if self.monitor.version() >= self.release {
+                break;
+            }
+
+            match due {
                 Some(Due::Switch(version)) => self.switch(version).await?,
                 _ => sleep(self.policy.tick / 4).await,
             }
         }
 
         let version = self.monitor.version();
-        match (version >= self.release, self.monitor.confirms()) {
-            (true, true) => Ok(version),
-            (true, false) => Err(Error::Refused(format!("nothing was switched: {NEEDS_NEW_RELEASE}"))),
-            (false, _) => Err(Error::Refused(self.why_not_due().await?)),
+        let has_passed_gate = self.monitor.confirms();
+        if version < self.release {
+            return Err(Error::Refused(self.why_not_due().await?));
         }
+        if !has_passed_gate {
+            return Err(Error::Refused(format!("nothing was switched: {NEEDS_NEW_RELEASE}")));
+        }
+        Ok(version)
     }
 
     /// Proposes what no starting node has, such as the switch after the last old member was removed. Never returns.
@@ -105,15 +112,18 @@ impl NodeShared {
         let mut applied = None;
         let mut due_since = None;
         loop {
+            // Announce once, when the gate has been passed. After that, this only waits for a tick.
             let gate =
-                self.monitor.until(|standing| standing.count.as_ref().map(drop).filter(|()| !has_announced));
+                self.monitor.until(|standing| (standing.count.is_some() && !has_announced).then_some(()));
             if timeout(self.policy.tick, gate).await.is_ok() {
                 has_announced = true;
                 self.offer_and_switch().await;
             }
 
             let applied_now = Some(self.raft.progress().borrow().applied);
-            if std::mem::replace(&mut applied, applied_now) != applied_now || due_since.is_some() {
+            let has_applied_more = applied != applied_now;
+            applied = applied_now;
+            if has_applied_more || due_since.is_some() {
                 due_since = self.propose_overdue(due_since).await;
             }
         }
@@ -125,6 +135,7 @@ impl NodeShared {
         let mut earlier = Vec::new();
         loop {
             sleep(self.policy.tick * SILENCE_TICKS).await;
+
             let silent = self.silent_blockers().await.unwrap_or_default();
             let lasting: Vec<_> =
                 silent.iter().filter(|node| earlier.contains(*node)).map(NodeId::to_string).collect();
@@ -134,6 +145,7 @@ impl NodeShared {
                 self.monitor.problems.clear("silent", ProblemKind::Migration);
                 continue;
             }
+
             let what = format!(
                 "the switch to version {} waits for the nodes [{}], which do not answer",
                 self.release,
@@ -145,7 +157,11 @@ impl NodeShared {
     }
 
     async fn silent_blockers(&self) -> Option<Vec<NodeId>> {
-        self.term_as_leader().filter(|_| self.monitor.version() < self.release)?;
+        let leads_pending_switch = self.term_as_leader().is_some() && self.monitor.version() < self.release;
+        if !leads_pending_switch {
+            return None;
+        }
+
         let answering = self.raft.status().await.ok()?.answering;
         let offers = self.inspect(|replica| replica.offers()).await.ok()?;
 
@@ -153,7 +169,7 @@ impl NodeShared {
         Some(behind.filter(|node| *node != self.raft.id() && !answering.contains(node)).collect())
     }
 
-    /// Returns since when something has been due.
+    /// On the leader, proposes what has been due for a while. Takes and returns since when something has been due.
     async fn propose_overdue(&self, since: Option<Instant>) -> Option<Instant> {
         let since = since.unwrap_or_else(Instant::now);
         let Ok(due) = self.due(Cause::Automatic).await else { return Some(since) };
@@ -163,6 +179,7 @@ impl NodeShared {
         if self.term_as_leader().is_none() || since.elapsed() <= JOIN_TIMEOUT {
             return Some(since);
         }
+
         self.propose_due(due).await;
         Some(Instant::now())
     }
@@ -170,52 +187,57 @@ impl NodeShared {
     /// Refuses a command that `has` a variant at which some member would stop.
     pub(super) fn refuse_unknown_variant(&self, has: &dyn Fn(&Variant) -> bool) -> Result<()> {
         let unknown = self.monitor.unknown_variants();
-        unknown.iter().find(|(_, variant)| has(variant)).map_or(Ok(()), |(node, variant)| {
-            let why = node.map_or_else(
-                || format!("a rollback could not decode `{variant}`. Repeat it after the switch to version {}", self.release),
-                |node| {
-                    format!(
-                        "the release on node {node} cannot decode `{variant}`. Repeat it once every member has been \
-                         upgraded"
-                    )
-                },
-            );
-            Err(Error::Refused(format!("the command was not proposed, because {why}")))
-        })
+        let Some((node, variant)) = unknown.iter().find(|(_, variant)| has(variant)) else { return Ok(()) };
+
+        let why = match node {
+            Some(node) => format!(
+                "the release on node {node} cannot decode `{variant}`. Repeat it once every member has been upgraded"
+            ),
+            None => format!(
+                "a rollback could not decode `{variant}`. Repeat it after the switch to version {}",
+                self.release
+            ),
+        };
+        Err(Error::Refused(format!("the command was not proposed, because {why}")))
     }
 
     // ---- what is due ----
 
     /// Returns the next entry that the cluster needs, and that this node may propose.
     async fn due(&self, cause: Cause) -> Result<Option<Due>> {
-        let (due, is_new, is_manual) = self.inspect(|it| (it.due(), it.is_new(), it.is_manual())).await?;
-        let waits_for_operator =
-            (is_manual || self.policy.switches_manually) && !is_new && cause == Cause::Automatic;
+        let (due, is_new, is_manual) =
+            self.inspect(|replica| (replica.due(), replica.is_new(), replica.is_manual())).await?;
+
+        // A new cluster does not wait, because it has no data that a migration could harm.
+        let switches_manually = is_manual || self.policy.switches_manually;
+        let waits_for_operator = switches_manually && !is_new && cause == Cause::Automatic;
 
         Ok(match due {
             Some(Due::Initial) => due,
             _ if waits_for_operator => None,
+            // A node offers a version only after a rehearsal (decision 52).
             Some(Due::Migrate(version) | Due::Switch(version)) if version > self.offer().await => None,
-            // The previous release may be built on one of this crate that cannot pass the gate.
+            // The previous release may be built on a version of quorate that cannot pass the gate.
             Some(Due::BeginConfirming) if self.release > self.offer().await => None,
             _ => due,
         })
     }
 
     async fn why_not_due(&self) -> Result<String> {
-        let own = self.current_offer().problem.map(|problem| problem.to_string());
+        let own_problem = self.current_offer().problem;
         let offers = self.inspect(|replica| replica.offers()).await?;
+        if let Some(problem) = own_problem {
+            return Ok(problem.to_string());
+        }
+
         let behind =
             offers.iter().filter(|(_, version)| *version < self.release).map(|(node, _)| node.to_string());
-
-        Ok(own.unwrap_or_else(|| {
-            format!(
-                "the cluster cannot switch to version {} yet: the nodes [{}] have not started with a release that \
-                 has it, or its migration has failed there. Check their status, or remove them",
-                self.release,
-                behind.collect::<Vec<_>>().join(", ")
-            )
-        }))
+        Ok(format!(
+            "the cluster cannot switch to version {} yet: the nodes [{}] have not started with a release that \
+             has it, or its migration has failed there. Check their status, or remove them",
+            self.release,
+            behind.collect::<Vec<_>>().join(", ")
+        ))
     }
 
     /// Proposes everything that comes before a switch.
@@ -236,9 +258,15 @@ impl NodeShared {
     /// The caller retries if it is still due afterwards.
     async fn propose_due(&self, due: Due) {
         match due {
-            Due::Initial => drop(self.propose_initial_state().await),
-            Due::BeginConfirming | Due::BeginConfirmingEarly => drop(self.propose_gate().await),
-            Due::Switch(version) => drop(self.switch(version).await),
+            Due::Initial => {
+                let _repeated = self.propose_initial_state().await;
+            }
+            Due::BeginConfirming | Due::BeginConfirmingEarly => {
+                let _repeated = self.propose_gate().await;
+            }
+            Due::Switch(version) => {
+                let _repeated = self.switch(version).await;
+            }
             Due::Migrate(version) => {
                 if let Err(error) = self.submit_control(Control::Migrate(version)).await {
                     debug!(node = %self.raft.id(), %error, "the switch to version {version} will be retried");
@@ -251,10 +279,12 @@ impl NodeShared {
     async fn submit_control(&self, control: Control) -> Result<()> {
         let deadline = Instant::now() + self.policy.tick * TICKS_PER_COMPARISON;
         self.submitter.submit_alone(control.into(), deadline).await?;
-        Ok(self.raft.read(|_| ()).await?)
+        self.raft.read(|_| ()).await?;
+        Ok(())
     }
 
     async fn propose_gate(&self) -> Option<()> {
+        // The previous release may be unable to pass the gate, so a rollback needs a backup from before it (decision 52).
         if self.release > self.monitor.version() {
             self.back_up_unless_impossible(self.release).await.ok()?;
         }
@@ -263,16 +293,19 @@ impl NodeShared {
         let read = self.read(|replica| (replica.membership_index(), replica.admits_first_release()));
         let (index, admits_first_release) = read.await.ok()?;
         let status = self.raft.status().await.ok()?.raft;
-        if status.membership_index <= status.commit {
+
+        let is_membership_committed = status.membership_index <= status.commit;
+        if is_membership_committed {
             let gate = Control::BeginConfirming(RaftMembers::of(index, &status.membership));
 
-            // That release skips a bare control entry, but stops at a command that it cannot decode.
+            // The first release skips a bare control entry, but stops at a command that it cannot decode.
             if admits_first_release {
                 self.submit_control(gate).await.ok()?;
             } else {
                 self.raft.propose(gate).await.ok()?;
             }
         }
+
         self.raft.read(|_| ()).await.ok()
     }
 
@@ -283,6 +316,8 @@ impl NodeShared {
             warn!(%error, "the initial state cannot be replicated, so every node must be started with the same one");
             Bytes::new()
         });
+
+        // An empty state is sent as one empty piece.
         let size = self.submitter.limits().entry_bytes.saturating_sub(PIECE_OVERHEAD).clamp(1, PIECE_BYTES);
         for offset in (0..state.len().max(1)).step_by(size) {
             let bytes = state.slice(offset..state.len().min(offset + size));
@@ -307,24 +342,28 @@ impl NodeShared {
 
             let release = self.release;
             let envelope = self.submitter.envelopes().for_rehearsal();
-            match self
-                .read_slowly(move |replica| (replica.rehearse(release, envelope), replica.is_new()))
-                .await
-            {
-                Some((Ok(()), _)) => self.update_offer(|offer| offer.version = Some(release)),
+            let rehearsal =
+                self.read_slowly(move |replica| (replica.rehearse(release, envelope), replica.is_new()));
+            let Some((result, is_new)) = rehearsal.await else {
+                sleep(POLL).await;
+                continue;
+            };
+
+            match result {
+                Ok(()) => self.update_offer(|offer| offer.version = Some(release)),
                 // There is no previous version to go on with.
-                Some((Err(why), true)) => return self.stop_and_wait(Stopped::Incompatible { why }).await,
-                Some((Err(why), false)) => self.withdraw_offer(&why, CORRECT_IT),
-                None => sleep(POLL).await,
+                Err(why) if is_new => return self.stop_and_wait(Stopped::Incompatible { why }).await,
+                Err(why) => self.withdraw_offer(&why, CORRECT_IT),
             }
         }
     }
 
     fn withdraw_offer(&self, why: &str, advice: &str) {
         let version = self.monitor.version();
-        let problem =
+        let what =
             format!("the cluster stays at version {version}, and does not switch to {}: {why}", self.release);
-        let problem = Problem::new(ProblemKind::Migration, problem, advice);
+        let problem = Problem::new(ProblemKind::Migration, what, advice);
+
         error!(node = %self.raft.id(), "{problem}");
         self.update_offer(|offer| *offer = Offer { version: Some(version), problem: Some(problem) });
     }
@@ -337,7 +376,9 @@ impl NodeShared {
             let offers = self.offer().await;
             match self.read(move |replica| replica.due_announcement(node, offers, is_manual)).await {
                 Ok(None) => return,
-                Ok(Some(announcement)) => drop(self.raft.propose(Control::Announce(announcement)).await),
+                Ok(Some(announcement)) => {
+                    let _repeated = self.raft.propose(Control::Announce(announcement)).await;
+                }
                 Err(_) => sleep(POLL).await,
             }
         }
@@ -357,6 +398,8 @@ impl NodeShared {
     async fn switch(&self, version: u32) -> Result<()> {
         let _turn = self.switching.lock().await;
         let result = self.try_switch(version).await;
+
+        // The version tells whether the switch has happened, whichever member has proposed it.
         if self.monitor.version() >= version {
             self.update_offer(|offer| offer.problem = None);
             return Ok(());
@@ -368,6 +411,7 @@ impl NodeShared {
         result
     }
 
+    /// Always returns an error, which applies only if the version has not been switched afterwards.
     async fn try_switch(&self, version: u32) -> Result<()> {
         let busy = || {
             Error::Unavailable("the state is disputed or is being replaced, so it was not switched".into())
@@ -377,24 +421,30 @@ impl NodeShared {
         }
         self.back_up_unless_impossible(version).await?;
 
+        // Hold the cluster, so that the rehearsal runs on the very state that the switch will change (decision 52).
         let node = self.raft.id().0;
         self.submit_control(Control::Hold(node)).await?;
         let hold = self.monitor.standing().hold().cloned().ok_or_else(busy)?;
-        if hold.node != node || hold.keeps_state {
+        let is_own_hold = hold.node == node && !hold.keeps_state;
+        if !is_own_hold {
             self.until_ended(&hold).await;
             return Err(busy());
         }
 
         let rehearsed = self.rehearse_held(&hold, version).await;
-        self.end_hold(&hold, if rehearsed.is_ok() { version } else { 0 }).await;
-        rehearsed.and_then(|()| Err(busy()))
+        let switch_to = if rehearsed.is_ok() { version } else { 0 };
+        self.end_hold(&hold, switch_to).await;
+
+        rehearsed?;
+        Err(busy())
     }
 
     async fn back_up_unless_impossible(&self, version: u32) -> Result<()> {
         let Err(error) = self.back_up_before_switch(version).await else { return Ok(()) };
 
         // The migration may be what corrects a state that cannot be written.
-        if self.read_slowly(|replica| replica.export().is_err()).await == Some(true) {
+        let is_unwritable = self.read_slowly(|replica| replica.export().is_err()).await;
+        if is_unwritable == Some(true) {
             warn!(node = %self.raft.id(), %error, "switching to version {version} without a backup");
             return Ok(());
         }
@@ -411,11 +461,14 @@ impl NodeShared {
 
     /// Checks that the held state is confirmed, and that its migration succeeds.
     async fn rehearse_held(&self, hold: &Hold, version: u32) -> Result<()> {
-        let is_decided = |standing: &Standing| {
+        let is_confirmed = |standing: &Standing| {
             let has_ended = standing.hold() != Some(hold) || standing.departure.is_some();
-            (has_ended || standing.confirmed() >= hold.index).then_some(!has_ended)
+            if has_ended {
+                return Some(false);
+            }
+            (standing.confirmed() >= hold.index).then_some(true)
         };
-        if timeout(self.report_patience(), self.monitor.until(is_decided)).await != Ok(true) {
+        if timeout(self.report_patience(), self.monitor.until(is_confirmed)).await != Ok(true) {
             return Err(Error::Unavailable(
                 "no majority has confirmed the state, so it was not switched".into(),
             ));
