@@ -52,7 +52,7 @@ impl NodeShared {
         }
     }
 
-    /// It never waits for the state machine or the disk, which may hang.
+    /// Never waits for the state machine or the disk, which may hang.
     pub(super) async fn collect_details(&self) -> Option<Details> {
         let raft = self.raft.status().await.ok()?.raft;
         let ids = |ids: &[NodeId]| ids.iter().map(|id| id.0).collect();

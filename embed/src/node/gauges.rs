@@ -25,8 +25,11 @@ impl NodeShared {
         let timers = register("quorate_app_timers", "Pending timers.", node);
 
         loop {
+            // A start that has not returned counts as one problem.
             let is_starting = !self.has_started.get();
-            problems.0.set((self.problems().await.len() + usize::from(is_starting)) as f64);
+            let count = self.problems().await.len() + usize::from(is_starting);
+            problems.0.set(count as f64);
+
             version.set(self.monitor.version());
             timers.set(self.monitor.stopwatch.pending_timers() as f64);
             sleep(INTERVAL).await;

@@ -45,19 +45,23 @@ impl AnyNode {
             let status = client.node.status().await.map_err(Stopped::Runtime)?;
             Ok((list, status.raft.membership))
         };
-        let (list, raft) = match read.await {
+        let (list, membership) = match read.await {
             Ok(read) => read,
             Err(error) => return Err(self.explain(error).await),
         };
 
-        let members = list.members.iter().map(|record| MemberInfo {
-            is_standby: list.standbys.contains(&record.id) && !raft.is_voter(NodeId(record.id)),
-            is_absent: list.absent.contains(&record.id),
-            id: NodeId(record.id),
-            address: Address::all_of(record).next().map(|address| address.host_port().to_owned()),
-            is_voter: raft.is_voter(NodeId(record.id)),
-            name: record.name.clone(),
-            version: (record.version > 0).then(|| Release::unpack(record.version).app),
+        let members = list.members.iter().map(|record| {
+            let id = NodeId(record.id);
+            let is_voter = membership.is_voter(id);
+            MemberInfo {
+                id,
+                name: record.name.clone(),
+                address: Address::all_of(record).next().map(|address| address.host_port().to_owned()),
+                is_voter,
+                is_standby: list.standbys.contains(&record.id) && !is_voter,
+                is_absent: list.absent.contains(&record.id),
+                version: (record.version > 0).then(|| Release::unpack(record.version).app),
+            }
         });
         Ok(members.collect())
     }

@@ -56,20 +56,33 @@ impl NodeShared {
             let earlier = loaded.clone();
             let read = spawn_blocking(move || {
                 let contents = Some(trust.contents());
-                (contents != earlier).then(|| (contents, trust.load()))
+                let has_changed = contents != earlier;
+                if !has_changed {
+                    return None;
+                }
+
+                let credentials = trust.load();
+                Some((contents, credentials))
             });
 
             if let Ok(Some((contents, credentials))) = read.await {
                 loaded = contents;
-                let result = credentials.and_then(|credentials| self.survey.set_credentials(&credentials));
+                let result = match credentials {
+                    Ok(credentials) => self.survey.set_credentials(&credentials),
+                    Err(why) => Err(why),
+                };
                 self.report_credentials(result);
             }
+
             sleep(POLL).await;
         }
     }
 
     fn report_credentials(&self, result: Result<(), String>) {
-        let Err(why) = result else { return self.monitor.problems.clear("files", ProblemKind::Credentials) };
+        let Err(why) = result else {
+            self.monitor.problems.clear("files", ProblemKind::Credentials);
+            return;
+        };
 
         let what = format!("the new credentials cannot be used, so the previous ones stay in effect: {why}");
         let problem =

@@ -104,9 +104,12 @@ impl NodeShared {
         while self.raft.read(|_| ()).await.is_err() {
             sleep(POLL).await;
         }
+
         self.monitor.has_caught_up.set(true);
         self.monitor.failures.stop_noting();
         self.monitor.problems.clear("replay", ProblemKind::Crashed);
+
+        // This wakes the tasks that wait for the flag.
         self.monitor.update_standing(|_| {});
     }
 
@@ -161,7 +164,10 @@ impl NodeShared {
         &self,
         read: impl FnOnce(&dyn AnyReplica) -> R + Send + 'static,
     ) -> Option<R> {
-        self.read_regardless(|replica| (!replica.is_undecided()).then(|| read(replica))).await.flatten()
+        let read_if_decided = |replica: &dyn AnyReplica| {
+            if replica.is_undecided() { None } else { Some(read(replica)) }
+        };
+        self.read_regardless(read_if_decided).await.flatten()
     }
 
     /// Like [`NodeShared::read_slowly`], for a read that does not touch the application's state.
@@ -171,7 +177,13 @@ impl NodeShared {
     ) -> Option<R> {
         let replica = self.replica;
         let (sender, result) = oneshot::channel();
-        let _timed_out = self.raft.inspect(move |machine| drop(sender.send(read(replica(machine))))).await;
+
+        // The result has a channel of its own, so that it arrives even after the runtime's timeout.
+        let inspected = self.raft.inspect(move |machine| {
+            let value = read(replica(machine));
+            let _cancelled = sender.send(value);
+        });
+        let _timed_out = inspected.await;
         result.await.ok()
     }
 }

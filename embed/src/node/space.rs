@@ -79,13 +79,15 @@ impl Measurement {
     }
 
     fn level(self, usage: Usage, former: Level) -> Level {
-        // Otherwise the alarm would come and go with every command.
         let reserve = self.state.reserve();
+        let room = self.room(usage);
+
+        // The alarm ends only with a margin. Otherwise it would come and go with every command.
         let limit = if former == Level::Full { reserve + reserve / 4 } else { reserve };
 
-        if self.room(usage) < limit || self.log.is_critical() || self.state.is_critical() {
+        if room < limit || self.log.is_critical() || self.state.is_critical() {
             Level::Full
-        } else if self.room(usage) < 2 * reserve + usage.bytes / 10 || self.log.free < self.log.reserve() {
+        } else if room < 2 * reserve + usage.bytes / 10 || self.log.free < self.log.reserve() {
             Level::Short
         } else {
             Level::Enough
@@ -119,7 +121,8 @@ impl NodeShared {
             *self.measured.lock().unwrap_or_else(PoisonError::into_inner) = Some(measurement);
 
             let room = measurement.room(usage).min(measurement.log.free);
-            sleep(if room < SHORT_PAUSE_BELOW { SHORT_PAUSE } else { PAUSE }).await;
+            let pause = if room < SHORT_PAUSE_BELOW { SHORT_PAUSE } else { PAUSE };
+            sleep(pause).await;
         }
     }
 
@@ -129,14 +132,16 @@ impl NodeShared {
 
     fn show_level(&self, level: Level, former: Level, measurement: Measurement) {
         let node = self.raft.id();
-        if level != former {
+        let has_changed = level != former;
+        if has_changed {
             self.monitor.is_space_low.set(level == Level::Full);
+            // This wakes the tasks that wait for the flag.
             self.monitor.update_standing(|_| {});
         }
 
         if level == Level::Enough {
             self.monitor.problems.clear("own", ProblemKind::Space);
-            if level != former {
+            if has_changed {
                 info!(%node, "this node's disk has room again");
             }
             return;
@@ -144,15 +149,14 @@ impl NodeShared {
 
         let free = measurement.log.free.min(measurement.state.free) >> 20;
         let degree = if level == Level::Full { "full, apart from a reserve" } else { "nearly full" };
-        let problem = Problem::new(
-            ProblemKind::Space,
-            format!("this node's disk is {degree}: {free} MiB are free"),
-            ADVICE,
-        );
-        match level {
-            _ if level == former => {}
-            Level::Full => error!(%node, "{problem}"),
-            Level::Enough | Level::Short => warn!(%node, "{problem}"),
+        let what = format!("this node's disk is {degree}: {free} MiB are free");
+        let problem = Problem::new(ProblemKind::Space, what, ADVICE);
+
+        if has_changed {
+            match level {
+                Level::Full => error!(%node, "{problem}"),
+                Level::Enough | Level::Short => warn!(%node, "{problem}"),
+            }
         }
         self.monitor.problems.set("own", problem);
     }
@@ -162,8 +166,8 @@ impl NodeShared {
         let node = self.raft.id().0;
         self.propose_whatever_is_due(|standing| {
             let is_full = self.monitor.is_space_low.get();
-            let is_due = standing.count.as_ref()?.full_disks.contains(&node) != is_full;
-            is_due.then_some(Control::Space(SpaceReport { node, is_full }))
+            let is_listed_as_full = standing.count.as_ref()?.full_disks.contains(&node);
+            (is_full != is_listed_as_full).then_some(Control::Space(SpaceReport { node, is_full }))
         })
         .await;
     }
@@ -195,28 +199,27 @@ impl NodeShared {
                     let _has_stopped = self.raft.reclaim().await;
                     break;
                 }
+
                 sleep(self.policy.tick).await;
             }
+
             tokio::time::sleep_until(next_round).await;
         }
     }
 
     /// Returns the problem of a cluster that refuses growth.
     pub(super) fn alarm_problem(&self) -> Option<Problem> {
-        let full = self
-            .monitor
-            .standing()
-            .count
-            .as_ref()?
-            .full_voters()
-            .map(|id| id.to_string())
-            .collect::<Vec<_>>();
+        let full: Vec<_> =
+            self.monitor.standing().count.as_ref()?.full_voters().map(|id| id.to_string()).collect();
+        if full.is_empty() {
+            return None;
+        }
+
         let what = format!(
             "the cluster refuses commands that add data, because the nodes [{}] have full disks",
             full.join(", ")
         );
-        (!full.is_empty())
-            .then(|| Problem::new(ProblemKind::Space, what, format!("{ADVICE}, or replace those nodes")))
+        Some(Problem::new(ProblemKind::Space, what, format!("{ADVICE}, or replace those nodes")))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Notices that the state machine is stuck in the application's code. The runtime gets leadership away from it.
+//! Notices that the state machine is stuck in the application's code. The runtime moves leadership to another node.
 
 use std::{pin::pin, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -23,9 +23,11 @@ impl NodeShared {
     pub(super) async fn watch_stalls(&self) {
         loop {
             sleep(self.policy.tick).await;
+
             let mut probe = pin!(self.probe());
             let restored = self.monitor.restored_bytes.load(Relaxed);
-            if !self.stalls_before(&mut probe).await {
+            let has_stalled = self.stalls_before(&mut probe).await;
+            if !has_stalled {
                 continue;
             }
 
@@ -37,18 +39,10 @@ impl NodeShared {
             let began = Instant::now() - self.policy.tick * STALL_TICKS;
             error!(node = %self.raft.id(), "{}", self.stall_problem(began));
             self.is_stalled.set(true);
-            let cope = async {
-                loop {
-                    self.monitor.failures.running().inspect(|place| self.monitor.failures.suspect(*place));
-                    self.monitor.problems.set("stall", self.stall_problem(began));
-                    self.is_stuck.set(began.elapsed() >= STUCK_AFTER);
-                    sleep(self.policy.tick).await;
-                }
-            };
             tokio::select! {
                 biased;
                 () = probe => {}
-                () = cope => {}
+                () = self.report_stall(began) => {}
             }
 
             self.is_stalled.set(false);
@@ -56,8 +50,24 @@ impl NodeShared {
             self.monitor.problems.clear("stall", ProblemKind::Stalled);
 
             // The step has been applied after all, so no later start may skip it.
-            self.dir.as_deref().inspect(|dir| skip_file::remove(dir));
+            if let Some(dir) = &self.dir {
+                skip_file::remove(dir);
+            }
             info!(node = %self.raft.id(), "the state machine has resumed after {:.1?}", began.elapsed());
+        }
+    }
+
+    /// Keeps the status of a stall current. Never returns.
+    async fn report_stall(&self, began: Instant) {
+        loop {
+            // The operator may skip only a step that the node has named itself (decision 53).
+            if let Some(place) = self.monitor.failures.running() {
+                self.monitor.failures.suspect(place);
+            }
+
+            self.monitor.problems.set("stall", self.stall_problem(began));
+            self.is_stuck.set(began.elapsed() >= STUCK_AFTER);
+            sleep(self.policy.tick).await;
         }
     }
 
@@ -68,6 +78,7 @@ impl NodeShared {
                 sleep(self.policy.tick).await;
             }
         };
+
         tokio::select! {
             biased;
             () = until_stalled => {}
@@ -82,7 +93,7 @@ impl NodeShared {
         }
     }
 
-    /// Returns whether the state machine stalls before `probe` returns. A backlog is no stall.
+    /// Returns whether the state machine stalls before `probe` returns. Working through a backlog is not a stall.
     async fn stalls_before(&self, probe: &mut (impl Future<Output = ()> + Unpin)) -> bool {
         let position = || (self.raft.progress().borrow().applied, self.monitor.failures.running());
         loop {
@@ -90,6 +101,7 @@ impl NodeShared {
             if timeout(self.policy.tick * STALL_TICKS, &mut *probe).await.is_ok() {
                 return false;
             }
+
             if position() == before {
                 return true;
             }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::{NodeId, RoleKind};
+use quorate_core::{Index, NodeId, RoleKind};
 use quorate_runtime_tokio::{Agreement, BoxFuture};
 use tokio::time::timeout;
 
@@ -45,14 +45,16 @@ impl NodeShared {
     /// Returns why this node's state cannot be trusted.
     fn state_problem(&self) -> Option<Problem> {
         let has_departed = self.monitor.standing().departure.is_some();
-        match (has_departed, self.monitor.is_withdrawn.get()) {
-            (true, true) => Some(self.repair_problem()),
-            (true, false) => {
-                let advice = "Restart it without `stop_on_divergence(false)`, and it fetches a peer's";
-                Some(Problem::new(ProblemKind::Diverged, Unconfirmed::Departed.to_string(), advice))
-            }
-            (false, _) => self.monitor.standing().is_disputed().then(dispute),
+        let is_withdrawn = self.monitor.is_withdrawn.get();
+        if !has_departed {
+            return self.monitor.standing().is_disputed().then(dispute);
         }
+        if is_withdrawn {
+            return Some(self.repair_problem());
+        }
+
+        let advice = "Restart it without `stop_on_divergence(false)`, and it fetches a peer's";
+        Some(Problem::new(ProblemKind::Diverged, Unconfirmed::Departed.to_string(), advice))
     }
 
     /// Returns why the cluster is down, or closer to that than it should be.
@@ -61,17 +63,21 @@ impl NodeShared {
             let advice = "If this lasts, check that most voters run and reach each other";
             return Some(Problem::new(ProblemKind::Quorum, "this node has no leader", advice));
         };
+
+        // Only the leader knows which voters answer.
         self.term_as_leader()?;
 
         // A quiescent leader hears from nobody.
         let status = self.raft.status().await.ok().filter(|status| !status.raft.asleep)?;
         let others = status.raft.membership.voters().iter().filter(|voter| **voter != leader);
         let silent: Vec<_> =
-            others.filter(|it| !status.answering.contains(it)).map(NodeId::to_string).collect();
+            others.filter(|voter| !status.answering.contains(voter)).map(NodeId::to_string).collect();
+        if silent.is_empty() {
+            return None;
+        }
 
         let what = format!("the voters [{}] do not answer", silent.join(", "));
-        (!silent.is_empty())
-            .then(|| Problem::new(ProblemKind::Quorum, what, "Start them, or add a node for each"))
+        Some(Problem::new(ProblemKind::Quorum, what, "Start them, or add a node for each"))
     }
 
     async fn read_when_decided(&self) -> bool {
@@ -82,8 +88,23 @@ impl NodeShared {
     async fn is_disputed_before_gate(&self) -> bool {
         let Agreement { confirmed, disputed, .. } = self.agreement();
         let is_comparable = self.monitor.comparable_since().is_some_and(|since| disputed >= since);
-        let is_harmless = || timeout(self.policy.tick / 2, self.has_arbitrary_hash());
-        !self.monitor.confirms() && is_comparable && disputed > confirmed && is_harmless().await != Ok(true)
+        let is_disputed = !self.monitor.confirms() && is_comparable && disputed > confirmed;
+        if !is_disputed {
+            return false;
+        }
+
+        // The dispute is harmless if equal states have different hashes.
+        let is_arbitrary = timeout(self.policy.tick / 2, self.has_arbitrary_hash()).await;
+        is_arbitrary != Ok(true)
+    }
+
+    /// Returns the leader's commit index. A follower's own ends with its log, however far behind that is.
+    async fn leader_commit(&self, leader: Option<NodeId>, own_commit: Index) -> Option<Index> {
+        let leader = leader?;
+        if leader == self.raft.id() {
+            return Some(own_commit);
+        }
+        timeout(self.policy.tick / 2, self.survey.commit_of(leader)).await.ok().flatten()
     }
 }
 
@@ -96,10 +117,13 @@ impl Probe for NodeShared {
         Box::pin(async move {
             let read = timeout(self.policy.tick, self.read_when_decided()).await;
             let is_outvoted = self.outvoted_at(&self.agreement()).is_some();
-            read == Ok(true)
-                && !self.is_stopping.get()
-                && self.state_problem().is_none()
-                && (!is_outvoted || self.has_arbitrary_hash().await)
+            let can_serve = read == Ok(true) && !self.is_stopping.get() && self.state_problem().is_none();
+            if !can_serve {
+                return false;
+            }
+
+            // Being outvoted proves nothing if equal states have different hashes.
+            !is_outvoted || self.has_arbitrary_hash().await
         })
     }
 
@@ -114,20 +138,17 @@ impl Probe for NodeShared {
                     ..Status::without_node(Role::Stopped, reason.to_string())
                 };
             }
+
             let progress = *self.raft.progress().borrow();
             let leader = progress.leadership.leader;
-            let commit = match leader {
-                Some(leader) if leader == self.raft.id() => Some(progress.commit),
-                // A follower's own commit index ends with its log, however far behind that is.
-                Some(leader) => {
-                    timeout(self.policy.tick / 2, self.survey.commit_of(leader)).await.ok().flatten()
-                }
-                None => None,
-            };
+            let commit = self.leader_commit(leader, progress.commit).await;
             let applied = self.raft.progress().borrow().applied;
+
             let differs = self.state_problem().is_some_and(|problem| problem.kind != ProblemKind::Damaged);
             let is_diverged = differs || self.is_disputed_before_gate().await;
             let problems = self.problems().await;
+            let summary =
+                problems.iter().map(ToString::to_string).reduce(|first, second| format!("{first}; {second}"));
 
             Status {
                 role: match progress.leadership.role {
@@ -140,10 +161,7 @@ impl Probe for NodeShared {
                 version,
                 is_diverged,
                 clock_skew: self.clock_skew(),
-                problem: problems
-                    .iter()
-                    .map(ToString::to_string)
-                    .reduce(|first, second| format!("{first}; {second}")),
+                problem: summary,
                 problems,
                 failed_steps: self.monitor.standing().count.as_ref().map_or(0, |count| count.verdicts.failed),
                 is_backup_overdue: self.backups.borrow().is_overdue(),

@@ -69,10 +69,15 @@ impl NodeShared {
         task: &(dyn Fn() -> BoxedFuture<'a, ()> + Sync),
     ) {
         let mut supervisor = Supervisor::new(&self.monitor.problems, name);
+        let run_until_done = async {
+            // `None` means that the task has panicked.
+            while supervisor.run(task()).await.is_none() {}
+        };
+
         tokio::select! {
             biased;
             _ = self.raft.stopped() => {}
-            () = async { while supervisor.run(task()).await.is_none() {} } => {}
+            () = run_until_done => {}
         }
     }
 }

@@ -1,7 +1,5 @@
 //! Runs the [`Uploader`](crate::archive::Uploader) of an application's node.
 
-use std::sync::PoisonError;
-
 use crate::{archive::Host, confirm::Step, env::space::Space, node::shared::NodeShared};
 
 struct NodeHost<'a> {
@@ -20,7 +18,8 @@ impl NodeShared {
 
 impl Host for NodeHost<'_> {
     fn replaced_at(&self) -> u64 {
-        self.node.monitor.standing().count.as_ref().map_or(0, |count| count.obsolete).max(self.adopted_at)
+        let obsolete = self.node.monitor.standing().count.as_ref().map_or(0, |count| count.obsolete);
+        obsolete.max(self.adopted_at)
     }
 
     fn failed_steps(&self, first: u64, last: u64) -> Vec<Step> {
@@ -28,7 +27,7 @@ impl Host for NodeHost<'_> {
     }
 
     fn space(&self) -> Option<Space> {
-        let measured = *self.node.measured.lock().unwrap_or_else(PoisonError::into_inner);
+        let measured = self.node.last_measurement();
         measured.filter(|_| self.node.kind.is_on_disk()).map(|measured| measured.state)
     }
 }

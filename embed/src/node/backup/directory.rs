@@ -68,10 +68,12 @@ impl Files {
             let time = humantime::parse_rfc3339(&time.replace('.', ":")).ok()?;
             (time <= now && self.name(time) == name).then_some(time)
         };
+
         let mut times = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             times.extend(entry?.file_name().to_str().and_then(time_of));
         }
+
         times.sort();
         Ok(times)
     }

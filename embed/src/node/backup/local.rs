@@ -36,25 +36,25 @@ impl NodeShared {
         let prefix = if self.monitor.confirms() { BEFORE_SWITCH } else { BEFORE_GATE };
         let name = Name { prefix: prefix.to_owned(), number: version.into() };
 
-        match (self.save_in(self.dir.clone(), name.clone(), Source::Confirmed).await, &self.backup_dir) {
-            (Err(Error::Backup(why)), Some(dir)) => {
-                warn!(node = %self.raft.id(), why, "using the backup directory for the backup before the switch");
-                // Other clusters may share that directory.
-                let prefix = format!("{}-{prefix}", ClusterId(self.cluster));
-                self.save_in(Some(dir.clone()), Name { prefix, ..name }, Source::Confirmed).await
-            }
-            (result, _) => result,
-        }
+        let saved = self.save_in(self.dir.clone(), name.clone(), Source::Confirmed).await;
+        let Err(Error::Backup(why)) = &saved else { return saved };
+        let Some(dir) = &self.backup_dir else { return saved };
+        warn!(node = %self.raft.id(), why, "using the backup directory for the backup before the switch");
+
+        // Other clusters may share that directory.
+        let prefix = format!("{}-{prefix}", ClusterId(self.cluster));
+        self.save_in(Some(dir.clone()), Name { prefix, ..name }, Source::Confirmed).await
     }
 
     /// Saves a state that is about to be replaced, for the operator to examine.
     pub(in crate::node) async fn set_state_aside(&self, index: u64) {
-        let name = Name { prefix: DIVERGED.to_owned(), number: index };
+        // Saving a state on disk would need a checkpoint of it, and take as long as the repair.
+        if self.kind.is_on_disk() {
+            return;
+        }
 
-        // Saving a state on disk would take a checkpoint of it, and as long as the repair.
-        if !self.kind.is_on_disk()
-            && let Err(error) = self.save_in(self.dir.clone(), name, Source::Own).await
-        {
+        let name = Name { prefix: DIVERGED.to_owned(), number: index };
+        if let Err(error) = self.save_in(self.dir.clone(), name, Source::Own).await {
             warn!(node = %self.raft.id(), %error, "cannot save this node's state before it is replaced");
         }
     }
@@ -63,16 +63,16 @@ impl NodeShared {
     pub(in crate::node) async fn back_up_on_request(&self, source: Source) -> Result<PathBuf> {
         let dir = self.backup_dir.clone().or_else(|| self.dir.clone());
         let dir = dir.ok_or_else(|| Error::Backup("this node has no directory".into()))?;
-        let running = self.requested_backup.clone().try_lock_owned();
-        let running =
-            running.map_err(|_| Error::Backup("this node is still writing another backup".into()))?;
+        let Ok(running) = self.requested_backup.clone().try_lock_owned() else {
+            return Err(Error::Backup("this node is still writing another backup".into()));
+        };
 
         let prefix = format!("{REQUESTED}{}-{}-", ClusterId(self.cluster), self.raft.id());
         let kind = if source == Source::Own { "unconfirmed-" } else { "" };
         let time = time_in_name(SystemTime::now());
         let (header, state) = backup_file::freeze(&self.raft, self.cluster, source).await?;
 
-        // The job outlives a caller that has left.
+        // The job holds the lock, because it goes on if its caller is cancelled.
         backup_file::blocking(move || {
             let _running = running;
             remove_all(&dir, &prefix, is_partial);
@@ -86,8 +86,9 @@ impl NodeShared {
             }
 
             let file = std::path::absolute(&file).unwrap_or(file);
-            backup_file::write_verified(&file, &header, &LeavingRoom::in_dir(&dir, state))?
-                .publish_new(&file)?;
+            let state = LeavingRoom::in_dir(&dir, state);
+            let written = backup_file::write_verified(&file, &header, &state)?;
+            written.publish_new(&file)?;
             Ok(file)
         })
         .await
@@ -122,6 +123,7 @@ impl NodeShared {
             remove_all(&dir, &prefix, |path| path != file);
             Ok(file)
         });
+
         let file = written.await?;
         info!(node = %self.raft.id(), file = %file.display(), "wrote a backup");
         Ok(())
@@ -136,7 +138,8 @@ fn is_partial(path: &Path) -> bool {
 fn remove_all(dir: &Path, prefix: &str, is_chosen: impl Fn(&Path) -> bool) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        if name.starts_with(prefix) && name.contains(EXTENSION) && is_chosen(&entry.path()) {
+        let is_own = name.starts_with(prefix) && name.contains(EXTENSION);
+        if is_own && is_chosen(&entry.path()) {
             let _remains = fs::remove_file(entry.path());
         }
     }

@@ -62,38 +62,35 @@ impl Recovery {
     /// If a node runs on the directory, its data is missing or damaged, or it is already its cluster's only member.
     pub fn inspect(dir: impl Into<PathBuf>) -> Result<Self> {
         let dir = dir.into();
-        let at = |why: &dyn fmt::Display| Error::Backup(format!("{}: {why}", dir.display()));
-        let inspector = Inspector::open(&dir).map_err(|error| at(&error))?;
+        let in_dir = |why: &dyn fmt::Display| Error::Backup(format!("{}: {why}", dir.display()));
+
+        let inspector = Inspector::open(&dir).map_err(|error| in_dir(&error))?;
         let found = inspector.inspection();
         if let Some(problem) = found.problem() {
-            return Err(Error::Backup(format!(
-                "{problem}: nothing was changed. Use another surviving node, or restore a backup"
-            )));
+            return Err(Error::Backup(format!("{problem}: {USE_ANOTHER_NODE}")));
         }
+
         let Identity { cluster, node } = found.identity;
-        let group = found.groups.first().ok_or_else(|| at(&"the store has no Raft group"))?;
+        let group = found.groups.first().ok_or_else(|| in_dir(&"the store has no Raft group"))?;
         let cluster = u64::try_from(cluster)
-            .map_err(|_| at(&"the store's cluster id was not created by this program"))?;
+            .map_err(|_| in_dir(&"the store's cluster id was not created by this program"))?;
         let membership = group.membership().clone();
         if membership.members() == [node] {
-            return Err(at(&format_args!(
+            return Err(in_dir(&format_args!(
                 "node {node} is already the only member of its cluster: just start it"
             )));
         }
+
+        // No peer will be left to repair the state from.
         if lacks_state(&dir, group) {
-            return Err(at(&format_args!(
-                "{STATE_IS_LOST}: nothing was changed. Use another surviving node, or restore a backup"
-            )));
+            return Err(in_dir(&format_args!("{STATE_IS_LOST}: {USE_ANOTHER_NODE}")));
         }
         if has_state(&dir, Contents::Database) {
-            verify_state(&dir, &found.groups).map_err(|problem| {
-                Error::Backup(format!(
-                    "{problem}: nothing was changed. Use another surviving node, or restore a backup"
-                ))
-            })?;
+            verify_state(&dir, &found.groups)
+                .map_err(|problem| Error::Backup(format!("{problem}: {USE_ANOTHER_NODE}")))?;
         }
 
-        let is_application = holds_application(&inspector, group).map_err(|error| at(&error))?;
+        let is_application = holds_application(&inspector, group).map_err(|error| in_dir(&error))?;
         Ok(Self {
             dir,
             node,
@@ -131,6 +128,7 @@ impl Recovery {
                 self.dir.display()
             )));
         }
+
         self.force_single_with(|_| Vec::new()).map(drop)
     }
 
@@ -139,22 +137,29 @@ impl Recovery {
     pub fn force_single_with(&self, mut record: impl FnMut(&Forced) -> Vec<u8>) -> Result<Forced> {
         let own = Bytes::from(Control::Recovered(self.cluster));
         let record = |forced: &Forced| if self.is_application { own.to_vec() } else { record(forced) };
+
         let dir = self.dir.display();
         let before = Identity { cluster: self.cluster.into(), node: self.node };
         let is_unchanged = || RedbStore::identity_in(&self.dir).is_ok_and(|now| now == Some(before));
         if !is_unchanged() {
             return Err(Error::Backup(format!("{dir} is in use, or has changed since it was inspected")));
         }
-        let forced = RedbStore::force_single(&self.dir, SystemRandom.next().max(1).into(), record);
-        let forced = forced.map_err(|error| {
-            if is_unchanged() {
-                return Error::Backup(format!("{dir}: {error}"));
+
+        let new_cluster = SystemRandom.next().max(1);
+        let forced = match RedbStore::force_single(&self.dir, new_cluster.into(), record) {
+            Ok(forced) => forced,
+            Err(error) if is_unchanged() => return Err(Error::Backup(format!("{dir}: {error}"))),
+            Err(error) => {
+                return Err(Error::Unknown(format!(
+                    "{dir}: {error}; the recovery may be incomplete: run the command again"
+                )));
             }
-            Error::Unknown(format!("{dir}: {error}; the recovery may be incomplete: run the command again"))
-        })?;
+        };
         forced.into_iter().next().ok_or_else(|| Error::Backup(format!("{dir}: the store had no Raft group")))
     }
 }
+
+const USE_ANOTHER_NODE: &str = "nothing was changed. Use another surviving node, or restore a backup";
 
 const STATE_IS_LOST: &str =
     "the node's state on disk is missing or damaged, and its log is no longer complete";
@@ -181,8 +186,11 @@ pub fn verify_state(dir: &Path, groups: &[GroupInspection]) -> Result<(), String
     }
 
     // The next start deletes an unfinished state.
-    let verified = if has_state(dir, Contents::Database) { verify_file(&state) } else { Ok(()) };
-    verified.map_err(|error| {
+    if !has_state(dir, Contents::Database) {
+        return Ok(());
+    }
+
+    verify_file(&state).map_err(|error| {
         let verdict = if is_damage(&error) { "are damaged" } else { "cannot be read" };
         format!("the tables in {} {verdict}: {error}", state.display())
     })
@@ -197,10 +205,13 @@ pub(crate) fn holds_application(
         let reader = inspector.snapshot(group.group, snapshot.last)?;
         return Ok(reader.is_some_and(|mut reader| is_application(&mut reader)));
     }
+
     let Some(log) = inspector.reader().filter(|_| group.entries > 0) else { return Ok(false) };
-    let (first, last) = (group.base.index.next(), group.last.index);
+    let first = group.base.index.next();
+    let last = group.last.index;
     let load = Load { id: LoadId::default(), first, last, max_bytes: 16 << 20 };
     let Loaded::Entries(runs) = log.load(group.group, &load)? else { return Ok(false) };
+
     let mut entries = runs.iter().flat_map(Run::entries);
     Ok(entries.any(|entry| entry.kind == EntryKind::Command && is_own_entry(&entry.payload)))
 }
@@ -210,6 +221,7 @@ impl fmt::Display for Recovery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, cluster, formerly, membership, last, .. } = self;
         let list = |ids: &[NodeId]| ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+
         write!(f, "node {node} of cluster {}", ClusterId(*cluster))?;
         for (role, ids) in [
             ("voters", membership.voters()),
@@ -222,6 +234,7 @@ impl fmt::Display for Recovery {
             }
         }
         writeln!(f)?;
+
         writeln!(f, "Its log ends with index {} of term {}.", last.index, last.term)?;
         if let Some(formerly) = formerly {
             writeln!(
@@ -232,6 +245,7 @@ impl fmt::Display for Recovery {
         if !membership.is_voter(*node) {
             writeln!(f, "It is not a voter: a voter's log may be newer.")?;
         }
+
         let mut others = membership.members();
         others.retain(|id| id != node);
         let others = list(&others);

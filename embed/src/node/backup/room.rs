@@ -56,6 +56,7 @@ impl Sink for Checking<'_> {
                     return Err("it would fill the disk".into());
                 }
             }
+
             self.out.put(piece)?;
         }
         Ok(())

@@ -97,6 +97,7 @@ impl Schedule {
             Ok(None) => directory::create(&dir),
             Ok(Some(_)) | Err(_) => Ok(()),
         });
+
         // The running schedule reports a directory that does not respond.
         timeout(RESPONSE_TIME, check).await.unwrap_or(Ok(()))
     }
@@ -137,6 +138,7 @@ impl Schedule {
         while let Err(error) = runner.prepare().await {
             runner.back_off(&error).await;
         }
+
         let newest = runner.report.borrow().newest;
         if let Some(newest) = newest {
             sleep(interval.saturating_sub(newest.elapsed().unwrap_or_default())).await;
@@ -207,6 +209,7 @@ impl Runner {
         let error = format!("{} does not respond; check its mount", self.schedule.dir.display());
         warn!(node = %self.node, %error, "scheduled backups are waiting");
         self.report.send_modify(|progress| progress.error = Some(error));
+
         // A system call cannot be cancelled, and each new attempt would block one more thread.
         running.await
     }
