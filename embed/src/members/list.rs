@@ -58,10 +58,12 @@ impl MemberList {
     pub fn apply(&mut self, update: &Update) -> Result<Receipt, MembershipError> {
         let mut next = self.clone();
         let receipt = next.change(update)?;
+
         // A snapshot with an invalid list could not be restored.
         if !next.is_valid() {
             return Err(MembershipError::Invalid("a node id or request number is out of range".into()));
         }
+
         *self = next;
         Ok(receipt)
     }
@@ -73,7 +75,8 @@ impl MemberList {
             _ if !is_ours => return Err(MembershipError::Busy),
             Some(Change::Publish(record)) => self.publish(record)?,
             Some(Change::Claim(record)) => {
-                if self.member_mut(record.id)?.version > 0 {
+                let has_published = self.member_mut(record.id)?.version > 0;
+                if has_published {
                     return Err(MembershipError::AlreadyClaimed);
                 }
                 self.publish(record)?;
@@ -82,7 +85,9 @@ impl MemberList {
             Some(Change::Move(record)) => self.relocate(record)?,
             Some(Change::Request(request)) => return self.request(request),
             Some(Change::Reject(outcome)) => {
-                if self.pending.as_ref().is_some_and(|pending| pending.number == outcome.number) {
+                let is_pending =
+                    self.pending.as_ref().is_some_and(|pending| pending.number == outcome.number);
+                if is_pending {
                     self.complete(outcome.clone());
                 }
             }
@@ -107,6 +112,7 @@ impl MemberList {
             standbys,
             absent,
         } = self;
+
         let valid_member = |member: &Record| {
             (1..*next_id).contains(&member.id)
                 && is_ascending(&member.peer_urls)
@@ -122,41 +128,62 @@ impl MemberList {
             (1..=*requests).contains(&outcome.number)
                 && pending.as_ref().is_none_or(|pending| outcome.number < pending.number)
         };
-        (*raised_version == 0 || *raised_version > FIRST_VERSION)
-            && members.iter().all(valid_member)
-            && members.is_sorted_by(|a, b| a.id < b.id)
-            && pending.as_ref().is_none_or(valid_request)
-            && outcomes.len() <= OUTCOMES
+        let is_member = |id: &u64| members.iter().any(|member| member.id == *id);
+
+        let is_version_valid = *raised_version == 0 || *raised_version > FIRST_VERSION;
+        let are_members_valid = members.iter().all(valid_member) && members.is_sorted_by(|a, b| a.id < b.id);
+        let is_pending_valid = pending.as_ref().is_none_or(valid_request);
+        let are_outcomes_valid = outcomes.len() <= OUTCOMES
             && outcomes.is_sorted_by(|a, b| a.number < b.number)
-            && outcomes.iter().all(valid_outcome)
-            && joining.iter().chain(standbys).all(|id| members.iter().any(|member| member.id == *id))
-            && absent.iter().all(|id| standbys.contains(id))
+            && outcomes.iter().all(valid_outcome);
+        let are_marks_valid =
+            joining.iter().chain(standbys).all(is_member) && absent.iter().all(|id| standbys.contains(id));
+
+        is_version_valid && are_members_valid && is_pending_valid && are_outcomes_valid && are_marks_valid
     }
 
+    /// Makes the list match `raft`, unless it already reflects a later membership.
     fn adopt(&mut self, raft: &RaftMembers) {
         if raft.index < self.index {
             return;
         }
+
         self.index = raft.index;
         self.next_id = self.next_id.max(raft.next_id);
-        let mut before = mem::take(&mut self.members);
-        let all: BTreeSet<u64> = raft.voters.iter().chain(&raft.learners).copied().collect();
-        for id in all {
-            let known = before.iter_mut().find(|member| member.id == id).map(mem::take);
-            let requested = self.pending.as_ref().filter(|request| request.id == id);
-            let peer_urls = || requested.map_or_else(Vec::new, |request| request.peer_urls.clone());
-            let new = || Record { id, peer_urls: peer_urls(), ..Record::default() };
-            self.members.push(known.unwrap_or_else(new));
+
+        let mut previous = mem::take(&mut self.members);
+        let ids: BTreeSet<u64> = raft.voters.iter().chain(&raft.learners).copied().collect();
+        for id in ids {
+            let record = match previous.iter_mut().find(|member| member.id == id) {
+                Some(known) => mem::take(known),
+                None => self.new_record(id),
+            };
+            self.members.push(record);
         }
-        if let Some(request) = self.pending.as_ref().filter(|request| is_satisfied(request, raft)) {
-            let number = request.number;
-            self.joining.extend((request.kind() == Kind::Join).then_some(request.id));
-            self.complete(Outcome { number, ..Outcome::default() });
+
+        // The entry that commits a change also completes its request, so a leader failure leaves nothing half done.
+        if let Some(request) = &self.pending
+            && is_satisfied(request, raft)
+        {
+            if request.kind() == Kind::Join {
+                self.joining.push(request.id);
+            }
+            self.complete(Outcome { number: request.number, ..Outcome::default() });
         }
+
         self.joining.retain(|id| raft.learners.contains(id));
         self.standbys.retain(|id| raft.learners.contains(id) || raft.voters.contains(id));
         self.absent.retain(|id| self.standbys.contains(id));
         self.raise_version();
+    }
+
+    /// Returns the record of a new member. If the pending request has added it, the peer URLs come from there.
+    fn new_record(&self, id: u64) -> Record {
+        let peer_urls = match &self.pending {
+            Some(request) if request.id == id => request.peer_urls.clone(),
+            _ => Vec::new(),
+        };
+        Record { id, peer_urls, ..Record::default() }
     }
 
     /// Initializes the list for `cluster`. This is needed when the log is new, was restored from a backup, or
@@ -175,10 +202,12 @@ impl MemberList {
     fn publish(&mut self, record: &Record) -> Result<(), MembershipError> {
         let known = self.member_mut(record.id)?;
         let mut record = normalize(record.clone());
+
         // Keep the stored URLs if the new ones are absent or differ only in scheme.
         if record.peer_urls.is_empty() || host_ports(&record.peer_urls) == host_ports(&known.peer_urls) {
             record.peer_urls = mem::take(&mut known.peer_urls);
         }
+
         *known = record;
         self.raise_version();
         Ok(())
@@ -188,7 +217,8 @@ impl MemberList {
         let known = self.member_mut(record.id)?;
         if known.version == 0 && known.peer_urls.is_empty() {
             let Record { peer_urls, client_urls, .. } = normalize(record.clone());
-            (known.peer_urls, known.client_urls) = (peer_urls, client_urls);
+            known.peer_urls = peer_urls;
+            known.client_urls = client_urls;
         }
         Ok(())
     }
@@ -214,13 +244,16 @@ impl MemberList {
             }
             Kind::Add | Kind::AddLearner | Kind::Join => {
                 request.peer_urls = sorted(request.peer_urls);
+                // A new learner may have the address of the learner that it replaces.
                 let replaced = if request.kind() == Kind::AddLearner { request.id } else { 0 };
                 self.check_free(replaced, &request.peer_urls)?;
             }
         }
+
         if self.pending.is_some() {
             return Err(MembershipError::Busy);
         }
+
         if matches!(request.kind(), Kind::Add | Kind::AddLearner | Kind::Join) {
             // The id is never reused, even if the request fails.
             request.id = self.next_id;
@@ -228,11 +261,13 @@ impl MemberList {
         }
         self.requests = self.requests.saturating_add(1);
         request.number = self.requests;
+
         let receipt = Receipt { number: request.number, id: request.id };
         self.pending = Some(request);
         Ok(receipt)
     }
 
+    /// Marks a member as a standby, in place of any earlier mark.
     fn mark(&mut self, id: u64, is_absent: bool) -> Result<Receipt, MembershipError> {
         self.member_mut(id)?;
         for ids in [&mut self.joining, &mut self.standbys, &mut self.absent] {
@@ -240,7 +275,9 @@ impl MemberList {
         }
 
         self.standbys.push(id);
-        self.absent.extend(is_absent.then_some(id));
+        if is_absent {
+            self.absent.push(id);
+        }
         self.raise_version();
         Ok(Receipt { number: 0, id })
     }
@@ -248,6 +285,7 @@ impl MemberList {
     fn complete(&mut self, outcome: Outcome) {
         self.pending = None;
         self.outcomes.push(outcome);
+
         let surplus = self.outcomes.len().saturating_sub(OUTCOMES);
         self.outcomes.drain(..surplus);
     }
@@ -261,6 +299,7 @@ impl MemberList {
         if peer_urls.is_empty() {
             return Err(MembershipError::NoAddress);
         }
+
         let wanted = host_ports(peer_urls);
         let others = self.members.iter().filter(|member| member.id != id);
         let mut taken = others.flat_map(|member| host_ports(&member.peer_urls));
@@ -279,7 +318,9 @@ impl MemberList {
             .filter(|member| !self.absent.contains(&member.id))
             .map(|member| member.version)
             .min();
-        if let Some(version) = common.filter(|version| *version > self.version()) {
+        if let Some(version) = common
+            && version > self.version()
+        {
             self.raised_version = version;
         }
     }
@@ -302,12 +343,13 @@ impl RaftMembers {
 
 /// Returns whether Raft's membership satisfies the request.
 fn is_satisfied(request: &Request, raft: &RaftMembers) -> bool {
-    let (voter, learner) = (raft.voters.contains(&request.id), raft.learners.contains(&request.id));
+    let is_voter = raft.voters.contains(&request.id);
+    let is_member = is_voter || raft.learners.contains(&request.id);
     match request.kind() {
         Kind::Unknown | Kind::StandBy | Kind::Absent => false,
-        Kind::Add | Kind::AddLearner | Kind::Join => voter || learner,
-        Kind::Promote => voter,
-        Kind::Remove => !voter && !learner,
+        Kind::Add | Kind::AddLearner | Kind::Join => is_member,
+        Kind::Promote => is_voter,
+        Kind::Remove => !is_member,
     }
 }
 

@@ -26,8 +26,9 @@ struct Record {
     heard_at: Option<Instant>,
     /// When a sample last showed that it takes entries, or needs none.
     advanced_at: Instant,
-    /// The commit index that it must reach next, and when that was set.
-    goal: (Index, Instant),
+    /// The commit index that it must reach next.
+    goal: Index,
+    goal_set_at: Instant,
     /// Whether it has reached its last goal in time.
     keeps_up: bool,
     contact: Contact,
@@ -41,9 +42,9 @@ impl Attendance {
         let now = Instant::now();
 
         // A leader that was paused or asleep has heard from nobody, and that is not their fault.
-        let follows =
+        let is_continuous =
             self.sampled.is_some_and(|(term, at)| term == leader.raft.term && now - at < interval * 3);
-        if !follows || leader.raft.asleep {
+        if !is_continuous || leader.raft.asleep {
             self.members.clear();
         }
         self.sampled = Some((leader.raft.term, now));
@@ -63,8 +64,10 @@ impl Attendance {
                 Seat::Voter
             } else if list.joining.contains(&id.0) {
                 Seat::Joining
+            } else if is_marked {
+                Seat::Standby
             } else {
-                is_marked.then_some(Seat::Standby)?
+                return None;
             };
 
             Some(Member {
@@ -87,7 +90,8 @@ impl Record {
             last: peer,
             heard_at: None,
             advanced_at: now,
-            goal: (leader.raft.commit, now),
+            goal: leader.raft.commit,
+            goal_set_at: now,
             keeps_up: false,
             contact: Contact::Silent,
             since: now,
@@ -103,22 +107,27 @@ impl Record {
             self.advanced_at = now;
         }
 
-        let (goal, set_at) = self.goal;
-        let is_late = now - set_at >= interval * 2;
-        if peer.match_index >= goal || is_late {
+        let is_late = now - self.goal_set_at >= interval * 2;
+        if peer.match_index >= self.goal || is_late {
             self.keeps_up = !is_late;
-            self.goal = (leader.raft.commit, now);
+            self.goal = leader.raft.commit;
+            self.goal_set_at = now;
         }
 
         // The status counts only members that have acknowledged an entry, and not one that is receiving a snapshot.
         let answers =
             leader.answering.contains(&peer.id) || self.heard_at.is_some_and(|at| now - at < interval);
-        let contact = match answers {
-            true if now - self.advanced_at < interval * 2 => Contact::Answering,
-            true => Contact::Stuck,
-            false => Contact::Silent,
+        let advances = now - self.advanced_at < interval * 2;
+        let contact = if !answers {
+            Contact::Silent
+        } else if advances {
+            Contact::Answering
+        } else {
+            Contact::Stuck
         };
-        if std::mem::replace(&mut self.contact, contact) != contact {
+
+        if self.contact != contact {
+            self.contact = contact;
             self.since = now;
         }
     }

@@ -70,7 +70,10 @@ impl Client {
     /// it necessary retries it.
     pub(super) async fn attempt(&self, term: u64, change: Change) -> bool {
         let result = self.propose(term, change).await;
-        result.inspect_err(|why| debug!(node = %self.node.id(), %why, "member update failed")).is_ok()
+        if let Err(why) = &result {
+            debug!(node = %self.node.id(), %why, "member update failed");
+        }
+        result.is_ok()
     }
 
     /// Requests a membership change, waits for it, and returns the affected member. Has no timeout.
@@ -87,8 +90,12 @@ impl Client {
                 result => break result?,
             }
         };
-        self.outcome(receipt.number).await.ok_or(UpdateError::Unknown)??;
-        Ok(NodeId(receipt.id))
+
+        match self.outcome(receipt.number).await {
+            Some(Ok(())) => Ok(NodeId(receipt.id)),
+            Some(Err(why)) => Err(UpdateError::Rejected(why)),
+            None => Err(UpdateError::Unknown),
+        }
     }
 
     /// Implements [`outcome`].
@@ -101,9 +108,14 @@ impl Client {
                     code => Err(MembershipError::from_code(code, outcome.detail)),
                 });
             }
-            if list.requests >= number && list.pending.is_none_or(|pending| pending.number != number) {
+
+            // The request has ended, and later outcomes have displaced its own.
+            let is_applied = list.requests >= number;
+            let is_pending = list.pending.is_some_and(|pending| pending.number == number);
+            if is_applied && !is_pending {
                 return None;
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }

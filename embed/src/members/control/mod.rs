@@ -164,8 +164,16 @@ impl Controllers {
             is_admitted,
             seats,
         } = options;
-        let own = configured.iter().position(|member| member.id == client.node.id().0);
-        let own = own.map(|at| Record { version: client.registry.version, ..configured.remove(at) });
+
+        // From here on, `configured` lists only the other members.
+        let own = match configured.iter().position(|member| member.id == client.node.id().0) {
+            Some(position) => {
+                let record = configured.remove(position);
+                Some(Record { version: client.registry.version, ..record })
+            }
+            None => None,
+        };
+
         let (expel, expelled) = watch::channel(None);
         let channels: [_; 4] = std::array::from_fn(|_| watch::Sender::new(None));
         let [views, for_publish, for_reconcile, for_peers] =
@@ -227,6 +235,7 @@ impl Controllers {
                 {}
             });
         }
+
         Self { _tasks: tasks, expelled, views, hints, problems }
     }
 

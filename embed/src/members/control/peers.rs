@@ -59,7 +59,10 @@ pub enum Link {
 impl PeerControl for QuicTransport {
     fn set_peer(&self, peer: NodeId, address: PeerAddress) -> bool {
         let result = Self::set_peer(self, peer, address);
-        result.inspect_err(|error| warn!(%peer, %error, "cannot set the peer's address")).is_ok()
+        if let Err(error) = &result {
+            warn!(%peer, %error, "cannot set the peer's address");
+        }
+        result.is_ok()
     }
 
     fn remove_peer(&self, peer: NodeId) {
@@ -71,12 +74,18 @@ impl PeerControl for QuicTransport {
     }
 
     fn links(&self) -> Vec<(NodeId, Link)> {
-        let link = |refused, connected| match (refused, connected) {
-            (true, _) => Link::Refused,
-            (false, true) => Link::Up,
-            (false, false) => Link::Down,
-        };
-        self.stats().peers.iter().map(|peer| (peer.peer, link(peer.disallows, peer.connected))).collect()
+        let mut links = Vec::new();
+        for peer in &self.stats().peers {
+            let link = if peer.disallows {
+                Link::Refused
+            } else if peer.connected {
+                Link::Up
+            } else {
+                Link::Down
+            };
+            links.push((peer.peer, link));
+        }
+        links
     }
 }
 
@@ -91,6 +100,7 @@ pub fn addresses<'a>(urls: impl IntoIterator<Item = &'a String>) -> Option<PeerA
             all.push(address);
         }
     }
+
     match all.len() {
         0 | 1 => all.pop(),
         _ => Some(PeerAddress::Any(all)),
@@ -123,8 +133,17 @@ impl PeerSync {
     ) -> Self {
         let urls =
             configured.iter().chain(cached).map(|member| (member.id, member.peer_urls.clone())).collect();
-        let (has_cache, addresses_set, saved) = (!cached.is_empty(), BTreeMap::new(), Vec::new());
-        Self { client, transport, configured, urls, addresses_set, has_cache, save, saved, may_dial }
+        Self {
+            client,
+            transport,
+            configured,
+            urls,
+            addresses_set: BTreeMap::new(),
+            has_cache: !cached.is_empty(),
+            save,
+            saved: Vec::new(),
+            may_dial,
+        }
     }
 
     pub(super) async fn run(
@@ -137,6 +156,7 @@ impl PeerSync {
         let mut checks = interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut refused_since: Option<Instant> = None;
+
         loop {
             tokio::select! {
                 biased;
@@ -144,6 +164,7 @@ impl PeerSync {
                 changed = hints.changed() => if changed.is_err() { return },
                 _ = checks.tick() => {}
             }
+
             let Some(view) = views.borrow_and_update().clone() else { continue };
             let hints = hints.borrow_and_update().clone();
             if view.list.cluster == self.client.cluster {
@@ -151,13 +172,18 @@ impl PeerSync {
             }
             self.set_addresses(&hints);
 
-            // A peer refuses a new member until it learns of it, and a partition can preserve that refusal.
-            let refusal = self.refusal(&view).filter(|why| !(is_admitted && *why == Expelled::Unknown));
+            let refusal = match self.refusal(&view) {
+                // A peer refuses a new member until it learns of it, and a partition can preserve that refusal.
+                Some(Expelled::Unknown) if is_admitted => None,
+                refusal => refusal,
+            };
             let Some(why) = refusal else {
                 refused_since = None;
                 continue;
             };
-            if refused_since.get_or_insert_with(Instant::now).elapsed() >= GRACE_PERIOD {
+
+            let since = refused_since.get_or_insert_with(Instant::now);
+            if since.elapsed() >= GRACE_PERIOD {
                 expel.send_replace(Some(why));
                 return;
             }
@@ -166,34 +192,50 @@ impl PeerSync {
 
     /// Applies changes in the member list.
     async fn follow(&mut self, view: &View) {
-        let (members, me) = (&view.list.members, self.client.node.id());
+        let members = &view.list.members;
+        let own_id = self.client.node.id();
         let mut present: BTreeSet<u64> = view.raft.members().into_iter().map(|id| id.0).collect();
         present.extend(members.iter().map(|member| member.id));
+
         // A stale list knows less than the cache, and cannot catch up without reaching the peers.
         if view.current || !self.has_cache {
             let with_address = members.iter().filter(|member| !member.peer_urls.is_empty());
             self.urls.extend(with_address.map(|member| (member.id, member.peer_urls.clone())));
         }
+
         if view.current {
             for gone in self.urls.keys().filter(|id| !present.contains(id)) {
-                info!(node = %me, peer = gone, "removing a peer that is no longer a member");
+                info!(node = %own_id, peer = gone, "removing a peer that is no longer a member");
                 self.transport.remove_peer(NodeId(*gone));
                 self.addresses_set.remove(gone);
             }
             self.urls.retain(|id, _| present.contains(id));
             self.save(members).await;
         }
-        // A joining node knows only its configured peers, so it allows any peer until it is a member. A node
-        // without a leader may have been offline while every member it knows was replaced, so it also allows
-        // ids not yet assigned. Ids only increase, so removed members stay out.
-        let leader = self.client.leader();
-        let next = view.raft.next_id().0;
-        let unknown = if leader.is_none() { next..next.saturating_add(NEWCOMERS) } else { 0..0 };
-        let allowed = view.raft.contains(me).then(|| {
-            let ids = present.iter().copied().chain(unknown).map(NodeId);
-            ids.chain(leader).collect()
-        });
-        self.transport.set_allowed(allowed);
+
+        self.transport.set_allowed(self.allow_list(view, &present));
+    }
+
+    /// Returns the nodes that may connect, or `None` for all. `members` are those of the list and of Raft.
+    fn allow_list(&self, view: &View, members: &BTreeSet<u64>) -> Option<BTreeSet<NodeId>> {
+        // A joining node knows only its configured peers, so it allows any peer until it is a member.
+        if !view.raft.contains(self.client.node.id()) {
+            return None;
+        }
+
+        let mut allowed: BTreeSet<NodeId> = members.iter().copied().map(NodeId).collect();
+        match self.client.leader() {
+            Some(leader) => {
+                allowed.insert(leader);
+            }
+            // This node may have been offline while every member it knows was replaced, so it also allows ids not
+            // yet assigned. Ids only increase, so removed members stay out.
+            None => {
+                let next_id = view.raft.next_id().0;
+                allowed.extend((next_id..next_id.saturating_add(NEWCOMERS)).map(NodeId));
+            }
+        }
+        Some(allowed)
     }
 
     /// Sets each peer's address from its hint and its published and configured URLs.
@@ -201,22 +243,30 @@ impl PeerSync {
         for id in hints.keys() {
             self.urls.entry(*id).or_default();
         }
+
         for (id, urls) in self.urls.iter().filter(|(id, _)| **id != self.client.node.id().0) {
             let configured = self.configured.iter().filter(|known| known.id == *id);
             let all =
                 hints.get(id).into_iter().chain(urls).chain(configured.flat_map(|known| &known.peer_urls));
             let allowed = all.filter(|url| self.may_dial.as_ref().is_none_or(|may_dial| may_dial(*id, url)));
             let Some(address) = addresses(allowed) else { continue };
-            if self.addresses_set.get(id) != Some(&address)
-                && self.transport.set_peer(NodeId(*id), address.clone())
-            {
+            if self.addresses_set.get(id) == Some(&address) {
+                continue;
+            }
+
+            let is_set = self.transport.set_peer(NodeId(*id), address.clone());
+            if is_set {
                 self.addresses_set.insert(*id, address);
             }
         }
     }
 
     async fn save(&mut self, members: &[Record]) {
-        let Some(save) = self.save.as_ref().filter(|_| self.saved != members) else { return };
+        let Some(save) = &self.save else { return };
+        if self.saved == members {
+            return;
+        }
+
         match save(members.to_vec()).await {
             Ok(()) => members.clone_into(&mut self.saved),
             Err(error) => warn!(%error, "cannot write the peer address cache"),
@@ -224,20 +274,26 @@ impl PeerSync {
     }
 
     /// Detects that peers reject this node. The entry that removed it may never have reached it.
-    ///
-    /// A lagging peer may reject a member it does not know yet, so a majority must reject it. One rejection
-    /// is enough if this node's own log shows the removal. A joining node may know only a few peers, some of
-    /// them gone, so every peer it reaches must reject it.
     fn refusal(&self, view: &View) -> Option<Expelled> {
-        let (id, links) = (self.client.node.id(), self.transport.links());
+        let id = self.client.node.id();
+        let links = self.transport.links();
         let refusing = links.iter().filter(|(_, link)| *link == Link::Refused).map(|(peer, _)| *peer);
-        if view.member(self.client.cluster, id.0).is_none() && !view.raft.contains(id) {
-            let connected = links.iter().any(|(_, link)| *link == Link::Up);
-            return (refusing.count() > 0 && !connected).then_some(Expelled::Unknown);
+        let is_listed = view.member(self.client.cluster, id.0).is_some();
+        let is_in_raft = view.raft.contains(id);
+
+        // A joining node may know only a few peers, some of them gone, so every peer it reaches must reject it.
+        if !is_listed && !is_in_raft {
+            let is_connected = links.iter().any(|(_, link)| *link == Link::Up);
+            let is_refused_by_all = refusing.count() > 0 && !is_connected;
+            return is_refused_by_all.then_some(Expelled::Unknown);
         }
-        let others = view.raft.voters().iter().filter(|voter| **voter != id).count();
-        let enough = if view.raft.contains(id) { others / 2 + 1 } else { 1 };
-        (refusing.filter(|peer| view.raft.is_voter(*peer)).count() >= enough).then_some(Expelled::Removed)
+
+        // A lagging peer may reject a member it does not know yet, so a majority must reject it. One rejection is
+        // enough if this node's own log shows the removal.
+        let other_voters = view.raft.voters().iter().filter(|voter| **voter != id).count();
+        let needed = if is_in_raft { other_voters / 2 + 1 } else { 1 };
+        let refusals = refusing.filter(|peer| view.raft.is_voter(*peer)).count();
+        (refusals >= needed).then_some(Expelled::Removed)
     }
 }
 

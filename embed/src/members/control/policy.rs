@@ -43,7 +43,7 @@ impl Learners<'_> {
 /// The leader's next step.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Decision {
-    /// Change raft's membership.
+    /// Change Raft's membership.
     Change(ChangeOp),
     /// Wait: the change has been or is being made, and has yet to be committed and applied.
     Nothing,
@@ -64,44 +64,89 @@ impl Policy {
         learners: Learners<'_>,
         leader: &NodeStatus,
     ) -> Decision {
-        let (id, raft) = (NodeId(request.id), &leader.raft.membership);
-        let member = raft.contains(id);
+        let id = NodeId(request.id);
+        let is_member = leader.raft.membership.contains(id);
+
         match request.kind() {
-            Kind::Add | Kind::AddLearner | Kind::Join if member => Decision::Nothing,
-            Kind::Add | Kind::AddLearner | Kind::Join if self.alone => Decision::Refuse(MembershipError::Refused(
-                "the leader runs without a peer port: restart it with an advertised address and a secret, or with \
-                 certificates for peers ([tls])".into(),
-            )),
+            Kind::Add | Kind::AddLearner | Kind::Join if is_member => Decision::Nothing,
+            Kind::Add | Kind::AddLearner | Kind::Join if self.alone => {
+                let why = "the leader runs without a peer port: restart it with an advertised address and a secret, \
+                    or with certificates for peers ([tls])";
+                Decision::Refuse(MembershipError::Refused(why.into()))
+            }
             Kind::Add => Decision::Change(ChangeOp::Join(id)),
             Kind::Join => Decision::Change(ChangeOp::AddLearner(id)),
-            // Since the request, the learner was promoted, or a running member has moved to the address.
-            Kind::AddLearner if replaced.is_some_and(|old| raft.is_voter(old) || leader.answering.contains(&old)) => {
-                Decision::Refuse(MembershipError::Refused("the member at this address still answers or votes".into()))
+            Kind::AddLearner => self.decide_new_learner(id, replaced, learners, leader),
+            Kind::Promote => decide_promotion(id, learners, leader),
+            Kind::Remove => decide_removal(id, leader),
+            Kind::Unknown | Kind::StandBy | Kind::Absent => {
+                Decision::Refuse(MembershipError::Invalid("unknown kind of membership request".into()))
             }
-            Kind::AddLearner => {
-                let standbys = learners.standbys.iter().filter(|id| !raft.is_voter(NodeId(**id))).count();
-                let joining = raft.joining().len() + learners.joining.len() + standbys;
-                if raft.learners().len().saturating_sub(joining) < self.max_learners || replaced.is_some() {
-                    Decision::Change(ChangeOp::AddLearner(id))
-                } else {
-                    Decision::Refuse(MembershipError::TooManyLearners)
-                }
-            }
-            Kind::Promote if raft.voters().contains(&id) => {
-                // If the membership is not applied yet, this request may be what promoted the member.
-                if leader.raft.membership_index > leader.raft.applied { Decision::Nothing } else { Decision::Refuse(MembershipError::NotLearner) }
-            }
-            Kind::Promote if is_in_sync(leader, id) && !learners.unproven.contains(&id.0) => Decision::Change(ChangeOp::Promote(id)),
-            Kind::Promote => Decision::Refuse(MembershipError::LearnerNotReady),
-            Kind::Remove if !member => Decision::Nothing,
-            Kind::Remove if !raft.is_voter(id) => Decision::Change(ChangeOp::Remove(id)),
-            Kind::Remove => match check_removal(leader, id) {
-                Ok(()) => Decision::Change(ChangeOp::Remove(id)),
-                Err(why) => Decision::Refuse(why),
-            },
-            Kind::Unknown | Kind::StandBy | Kind::Absent => Decision::Refuse(MembershipError::Invalid("unknown kind of membership request".into())),
         }
     }
+
+    fn decide_new_learner(
+        self,
+        id: NodeId,
+        replaced: Option<NodeId>,
+        learners: Learners<'_>,
+        leader: &NodeStatus,
+    ) -> Decision {
+        let membership = &leader.raft.membership;
+
+        if let Some(old) = replaced {
+            // Since the request, the learner was promoted, or a running member has moved to the address.
+            if membership.is_voter(old) || leader.answering.contains(&old) {
+                let why = "the member at this address still answers or votes";
+                return Decision::Refuse(MembershipError::Refused(why.into()));
+            }
+
+            // A replacement adds nothing to the number of learners, so the limit does not apply.
+            return Decision::Change(ChangeOp::AddLearner(id));
+        }
+
+        // Only the operator's learners count towards the limit.
+        let standbys = learners.standbys.iter().filter(|id| !membership.is_voter(NodeId(**id))).count();
+        let exempt = membership.joining().len() + learners.joining.len() + standbys;
+        let counted = membership.learners().len().saturating_sub(exempt);
+        if counted < self.max_learners {
+            Decision::Change(ChangeOp::AddLearner(id))
+        } else {
+            Decision::Refuse(MembershipError::TooManyLearners)
+        }
+    }
+}
+
+fn decide_promotion(id: NodeId, learners: Learners<'_>, leader: &NodeStatus) -> Decision {
+    if leader.raft.membership.voters().contains(&id) {
+        // If the membership is not applied yet, this request may be what promoted the member.
+        if leader.raft.membership_index > leader.raft.applied {
+            return Decision::Nothing;
+        }
+        return Decision::Refuse(MembershipError::NotLearner);
+    }
+
+    // A voter that lags could hold up commits (dissertation 4.2.1). Only a confirmed state gets a vote (decision 51).
+    let is_proven = !learners.unproven.contains(&id.0);
+    if is_in_sync(leader, id) && is_proven {
+        Decision::Change(ChangeOp::Promote(id))
+    } else {
+        Decision::Refuse(MembershipError::LearnerNotReady)
+    }
+}
+
+fn decide_removal(id: NodeId, leader: &NodeStatus) -> Decision {
+    let membership = &leader.raft.membership;
+    if !membership.contains(id) {
+        return Decision::Nothing;
+    }
+
+    if membership.is_voter(id)
+        && let Err(why) = check_removal(leader, id)
+    {
+        return Decision::Refuse(why);
+    }
+    Decision::Change(ChangeOp::Remove(id))
 }
 
 /// Returns the member whose place a new learner takes.
@@ -132,16 +177,18 @@ pub(super) fn after_refusal(error: &ChangeError) -> Decision {
 
 /// Checks that a majority of the remaining voters is reachable if voter `id` is removed.
 fn check_removal(leader: &NodeStatus, id: NodeId) -> Result<(), MembershipError> {
-    let left = || leader.raft.membership.voters().iter().filter(|voter| **voter != id);
-    let answers =
-        left().filter(|voter| **voter == leader.raft.id || leader.answering.contains(voter)).count();
-    match left().count() {
-        0 => Err(MembershipError::LastVoter),
-        left if answers > left / 2 => Ok(()),
-        _ => Err(MembershipError::NoQuorum),
+    let remaining = || leader.raft.membership.voters().iter().filter(|voter| **voter != id);
+    let voters = remaining().count();
+    if voters == 0 {
+        return Err(MembershipError::LastVoter);
     }
+
+    let is_reachable = |voter: &NodeId| *voter == leader.raft.id || leader.answering.contains(voter);
+    let reachable = remaining().filter(|voter| is_reachable(voter)).count();
+    if reachable > voters / 2 { Ok(()) } else { Err(MembershipError::NoQuorum) }
 }
 
+/// Returns whether member `id` answers, and has nearly all of the leader's log.
 pub(super) fn is_in_sync(leader: &NodeStatus, id: NodeId) -> bool {
     // A learner that is behind the start of the log needs a snapshot, however small its lag.
     let enough = leader.raft.last.index.0.saturating_sub(MAX_PROMOTION_LAG).max(leader.raft.base.index.0);

@@ -16,13 +16,19 @@ pub(super) async fn run(
     expel: watch::Sender<Option<Expelled>>,
 ) {
     own.version = client.inspect(|registry| registry.supported_version()).await.unwrap_or(own.version);
+
     let mut published = false;
     while let Some(view) = newest(&mut views).await {
         if let Some(known) = view.member(client.cluster, own.id) {
             // The version is lost when another cluster's list is discarded, and a late update from this node's
-            // previous run can overwrite it. Compare only against a current view: a stale one may hide a later
-            // change, and a release that cannot replay the log must not be published.
-            if view.current && (known.version != own.version || !published && !is_known(&own, known)) {
+            // previous run can overwrite it. So it is checked even after the publication.
+            let has_wrong_version = known.version != own.version;
+            let needs_publication = !published && !is_known(&own, known);
+            let is_outdated = has_wrong_version || needs_publication;
+
+            // Compare only against a current view: a stale one may hide a later change, and a release that cannot
+            // replay the log must not be published.
+            if view.current && is_outdated {
                 published |= client.attempt(0, Change::Publish(own.clone())).await;
                 // Give the record time to appear in the view.
                 sleep(RETRY).await;
@@ -33,6 +39,7 @@ pub(super) async fn run(
             expel.send_replace(Some(Expelled::Removed));
             return;
         }
+
         if views.changed().await.is_err() {
             return;
         }
@@ -44,8 +51,14 @@ fn is_known(own: &Record, known: &Record) -> bool {
     let mut client_urls = own.client_urls.clone();
     client_urls.sort();
     client_urls.dedup();
-    (&own.name, own.version, &client_urls) == (&known.name, known.version, &known.client_urls)
-        && (own.peer_urls.is_empty() || host_ports(&own.peer_urls) == host_ports(&known.peer_urls))
+
+    // Publishing no peer URLs keeps the stored ones.
+    let peer_urls_match =
+        own.peer_urls.is_empty() || host_ports(&own.peer_urls) == host_ports(&known.peer_urls);
+    own.name == known.name
+        && own.version == known.version
+        && client_urls == known.client_urls
+        && peer_urls_match
 }
 
 #[cfg(test)]

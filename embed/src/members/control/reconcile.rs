@@ -1,14 +1,14 @@
 //! Runs on the leader (decision 19): initializes the member list from Raft's membership, carries out the
 //! pending request, and keeps the [seats](super::seats) filled.
 //!
-//! The reconciler keeps no state that another leader would need. A request stays in the replicated state until Raft's membership satisfies
-//! it, so a new leader continues where the previous one stopped. Updates carry the leader's term, so those of a
-//! deposed leader are rejected.
+//! The reconciler keeps no state that another leader would need. A request stays in the replicated state until Raft's
+//! membership satisfies it, so a new leader continues where the previous one stopped. Updates carry the leader's term,
+//! so those of a deposed leader are rejected.
 
 use std::time::Duration;
 
-use quorate_core::{ChangeOp, MembershipChange, RoleKind};
-use quorate_runtime_tokio::ControlError;
+use quorate_core::{ChangeOp, MembershipChange, NodeId, RoleKind};
+use quorate_runtime_tokio::{ControlError, NodeStatus};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -36,27 +36,37 @@ pub(super) async fn run(
 ) {
     let mut leadership = client.node.leadership();
     let mut attendance = Attendance::default();
+    // With seats, `fill_seats` promotes the new members instead.
+    let promotes = seats.is_none();
+
     while let Some(view) = newest(&mut views).await {
-        let (now, list) = (*leadership.borrow_and_update(), &view.list);
+        let current = *leadership.borrow_and_update();
+        let is_leader = current.role == RoleKind::Leader;
+
+        let list = &view.list;
         let learners =
             Learners { joining: &list.joining, standbys: &list.standbys, unproven: &view.unproven };
-        let is_joining = learners.proven().next().is_some();
+        let has_proven_joiner = learners.proven().next().is_some();
+        let must_promote = has_proven_joiner && promotes;
         let has_work = list.cluster != client.cluster
             || list.pending.is_some()
-            || (is_joining && seats.is_none())
+            || must_promote
             || without_address(list, &known).is_some();
 
-        let is_leader = now.role == RoleKind::Leader;
         if is_leader && has_work {
-            let done = step(&client, now.term.0, policy, seats.is_none(), &known).await.is_some();
-            sleep(if done { STEP_DELAY } else { RETRY }).await;
+            let has_succeeded = step(&client, current.term.0, policy, promotes, &known).await;
+            sleep(if has_succeeded { STEP_DELAY } else { RETRY }).await;
             continue;
         }
 
         let mut pause = None;
-        if let Some(seats) = seats.filter(|_| is_leader && list.members.len() > 1) {
-            let has_changed = fill_seats(&client, seats, &view, &mut attendance).await.is_some();
-            pause = Some(if has_changed || is_joining { STEP_DELAY * 5 } else { seats.election_timeout });
+        if let Some(seats) = seats
+            && is_leader
+            && list.members.len() > 1
+        {
+            let has_changed = fill_seats(&client, seats, &view, &mut attendance).await;
+            pause =
+                Some(if has_changed || has_proven_joiner { STEP_DELAY * 5 } else { seats.election_timeout });
         }
 
         tokio::select! {
@@ -68,92 +78,127 @@ pub(super) async fn run(
     }
 }
 
-/// Takes the step that `seats` asks for. Returns `None` if there is none, or it has failed.
-async fn fill_seats(client: &Client, seats: Seats, view: &View, attendance: &mut Attendance) -> Option<()> {
+/// Takes the step that `seats` asks for. Returns `false` if there is none, or it has failed.
+async fn fill_seats(client: &Client, seats: Seats, view: &View, attendance: &mut Attendance) -> bool {
     let node = &client.node;
-    let status = node.status().await.ok()?;
+    let Ok(status) = node.status().await else { return false };
     attendance.sample(&status, seats.election_timeout);
 
-    // The view is free, but may be old.
-    seats.decide(&attendance.members(&status, &view.list, &view.unproven))?;
+    // The view costs nothing, but may be old. It only tells whether a linearizable read is worthwhile.
+    if seats.decide(&attendance.members(&status, &view.list, &view.unproven)).is_none() {
+        return false;
+    }
     let read = |registry: &dyn AnyRegistry| {
         registry.has_standbys().then(|| (registry.member_list().clone(), unproven(registry)))
     };
-    let (list, unproven) = client.read(read).await.ok()??;
+    let Ok(Some((list, unproven))) = client.read(read).await else { return false };
 
-    // Otherwise the list may not reflect Raft's membership.
+    // The list is sure to reflect Raft's membership only if that was settled before the read, and is unchanged.
+    let Ok(status_after) = node.status().await else { return false };
     let was_settled =
         status.raft.membership_index <= status.raft.commit && !status.raft.membership.is_joint();
-    let is_unchanged = node.status().await.ok()?.raft.membership == status.raft.membership;
+    let is_unchanged = status_after.raft.membership == status.raft.membership;
     if list.pending.is_some() || !was_settled || !is_unchanged {
-        return None;
+        return false;
     }
 
-    let step = seats.decide(&attendance.members(&status, &list, &unproven))?;
+    let Some(step) = seats.decide(&attendance.members(&status, &list, &unproven)) else { return false };
     info!(node = %node.id(), "{}", step.describe());
     match step {
         Step::Request(kind, id) => {
             let request = Request { kind: kind.into(), id: id.0, ..Request::default() };
-            client.attempt(status.raft.term.0, Change::Request(request)).await.then_some(())
+            client.attempt(status.raft.term.0, Change::Request(request)).await
         }
-        Step::Change(ops) => node.change_membership(MembershipChange::new(ops)).await.ok().map(drop),
+        Step::Change(ops) => node.change_membership(MembershipChange::new(ops)).await.is_ok(),
     }
 }
 
-/// Performs one step. Returns `None` if it must be retried later.
-async fn step(client: &Client, term: u64, policy: Policy, promotes: bool, known: &[Record]) -> Option<()> {
-    let node = &client.node;
+/// Performs one step. Returns `false` if it must be retried later.
+async fn step(client: &Client, term: u64, policy: Policy, promotes: bool, known: &[Record]) -> bool {
     // A linearizable read sees everything earlier leaders committed, so no finished step is repeated.
-    let (list, unproven) =
-        client.read(|registry| (registry.member_list().clone(), unproven(registry))).await.ok()?;
-    let status = node.status().await.ok()?;
-    let raft = &status.raft;
+    let read = client.read(|registry| (registry.member_list().clone(), unproven(registry)));
+    let Ok((list, unproven)) = read.await else { return false };
+    let Ok(status) = client.node.status().await else { return false };
+
     if list.cluster != client.cluster {
+        // The list reflects only committed memberships.
+        let raft = &status.raft;
         if raft.membership_index > raft.commit {
-            return None;
+            return false;
         }
         let members = RaftMembers::of(raft.membership_index, &raft.membership);
-        return client.attempt(term, Change::Initialize(members)).await.then_some(());
+        return client.attempt(term, Change::Initialize(members)).await;
     }
+
     if let Some(record) = without_address(&list, known) {
-        return client.attempt(term, Change::PublishOnBehalf(record.clone())).await.then_some(());
+        return client.attempt(term, Change::PublishOnBehalf(record.clone())).await;
     }
 
     let learners = Learners { joining: &list.joining, standbys: &list.standbys, unproven: &unproven };
     let Some(request) = &list.pending else {
-        // The view that started this step may be older than the last promotion.
-        let Some(op) = learners.promotion(&status).filter(|_| promotes) else {
-            return learners.proven().next().is_none().then_some(());
-        };
-        info!(node = %node.id(), ?op, "changing the membership");
-        return node.change_membership(MembershipChange::new(vec![op])).await.ok().map(drop);
+        return promote_joiner(client, learners, &status, promotes).await;
     };
+
     let replaced = replaced_by(request, &list.members);
-    let next = match policy.decide(request, replaced, learners, &status) {
-        Decision::Change(op) => {
-            info!(node = %node.id(), ?op, "changing the membership");
-            let ops = Vec::from_iter(replaced.map(ChangeOp::Remove).into_iter().chain([op]));
-            match node.change_membership(MembershipChange::new(ops)).await {
-                // Applying the new membership completes the request.
-                Ok(_) => return Some(()),
-                Err(ControlError::Membership(why)) => after_refusal(&why),
-                Err(why) => {
-                    warn!(node = %node.id(), %why, ?op, "membership change failed; will retry");
-                    return None;
-                }
+    let decision = policy.decide(request, replaced, learners, &status);
+    carry_out(client, term, request, replaced, decision).await
+}
+
+/// Promotes a new voter, if one is ready and the reconciler `promotes`. Returns `false` if this must be retried later.
+async fn promote_joiner(
+    client: &Client,
+    learners: Learners<'_>,
+    leader: &NodeStatus,
+    promotes: bool,
+) -> bool {
+    if promotes && let Some(op) = learners.promotion(leader) {
+        info!(node = %client.node.id(), ?op, "changing the membership");
+        let result = client.node.change_membership(MembershipChange::new(vec![op])).await;
+        return result.is_ok();
+    }
+
+    // There may be nobody left to promote: the view that started this step may be older than the last promotion.
+    learners.proven().next().is_none()
+}
+
+/// Carries out the decision on the pending `request`. Returns `false` if this must be retried later.
+async fn carry_out(
+    client: &Client,
+    term: u64,
+    request: &Request,
+    replaced: Option<NodeId>,
+    mut decision: Decision,
+) -> bool {
+    let node = &client.node;
+    if let Decision::Change(op) = decision {
+        info!(node = %node.id(), ?op, "changing the membership");
+        let ops = match replaced {
+            Some(old) => vec![ChangeOp::Remove(old), op],
+            None => vec![op],
+        };
+
+        match node.change_membership(MembershipChange::new(ops)).await {
+            // Applying the new membership completes the request.
+            Ok(_) => return true,
+            Err(ControlError::Membership(why)) => decision = after_refusal(&why),
+            Err(why) => {
+                warn!(node = %node.id(), %why, ?op, "membership change failed; will retry");
+                return false;
             }
         }
-        next => next,
-    };
-    let Decision::Refuse(why) = next else { return Some(()) };
+    }
+
+    let Decision::Refuse(why) = decision else { return true };
     info!(node = %node.id(), %why, member = request.id, "rejecting a membership change");
     let (code, detail) = why.code();
     let outcome = Outcome { number: request.number, code, detail: detail.into() };
-    client.attempt(term, Change::Reject(outcome)).await.then_some(())
+    client.attempt(term, Change::Reject(outcome)).await
 }
 
 /// Finds a member that has no address in `list` but has one in `known`, and returns the latter record.
 pub(crate) fn without_address<'a>(list: &MemberList, known: &'a [Record]) -> Option<&'a Record> {
-    let mut silent = list.members.iter().filter(|member| member.version == 0 && member.peer_urls.is_empty());
-    silent.find_map(|silent| known.iter().find(|known| known.id == silent.id && !known.peer_urls.is_empty()))
+    let mut unpublished =
+        list.members.iter().filter(|member| member.version == 0 && member.peer_urls.is_empty());
+    unpublished
+        .find_map(|member| known.iter().find(|record| record.id == member.id && !record.peer_urls.is_empty()))
 }

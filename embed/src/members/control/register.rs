@@ -27,23 +27,33 @@ pub struct NewStore {
 /// Relies on the leader's reply, because a node that has lost its store may no longer receive the log.
 pub(super) async fn run(client: &Client, own: &Record, store: NewStore) -> Result<(), Expelled> {
     let marker = store.marker.as_deref();
-    let (mut is_unsure, mut is_noted) = (store.may_be_registered, store.may_be_registered);
+    let mut may_be_registered = store.may_be_registered;
+    let mut is_noted = store.may_be_registered;
+
     loop {
         // Write the marker first, so that after a crash the next run knows it may have registered.
         let has_leader = client.leader().is_some();
-        is_noted = is_noted || (has_leader && marker.is_none_or(note_attempt));
+        if has_leader && !is_noted {
+            is_noted = match marker {
+                Some(marker) => note_attempt(marker),
+                None => true,
+            };
+        }
+
         if has_leader && is_noted {
             match client.propose(0, Change::Claim(own.clone())).await {
                 Ok(_) => break,
                 // An earlier attempt by this node may have succeeded.
-                Err(UpdateError::Rejected(MembershipError::AlreadyClaimed)) if is_unsure => break,
+                Err(UpdateError::Rejected(MembershipError::AlreadyClaimed)) if may_be_registered => break,
                 Err(UpdateError::Rejected(MembershipError::AlreadyClaimed)) => {
                     // This store is not registered. Empty the marker so that a restart checks again.
-                    let _best_effort = marker.map(File::create);
+                    if let Some(marker) = marker {
+                        let _best_effort = File::create(marker);
+                    }
                     return Err(Expelled::IdReused);
                 }
                 Err(UpdateError::Propose(ProposeError::Unknown { .. } | ProposeError::Reply { .. })) => {
-                    is_unsure = true;
+                    may_be_registered = true;
                 }
                 // The node has not been added yet, or there is no leader.
                 Err(_) => {}
@@ -51,7 +61,10 @@ pub(super) async fn run(client: &Client, own: &Record, store: NewStore) -> Resul
         }
         sleep(RETRY).await;
     }
-    if let Some(error) = marker.and_then(|marker| fs::remove_file(marker).err()) {
+
+    if let Some(marker) = marker
+        && let Err(error) = fs::remove_file(marker)
+    {
         warn!(%error, "cannot remove the new-store marker file");
     }
     Ok(())

@@ -103,58 +103,83 @@ impl Member {
 impl Seats {
     /// Returns the next step, if one is due.
     pub(super) fn decide(&self, others: &[Member]) -> Option<Step> {
-        let timeouts = |count: u32| self.election_timeout * count;
-        let voters = || others.iter().filter(|member| member.seat == Seat::Voter);
-        let seated = voters().count() + 1;
-
-        if let Some(back) = others.iter().find(|it| it.is_absent && it.contact != Contact::Silent) {
-            return Some(Step::Request(Kind::StandBy, back.id));
+        // A member that is heard from again is no longer absent.
+        let returned = others.iter().find(|member| member.is_absent && member.contact != Contact::Silent);
+        if let Some(returned) = returned {
+            return Some(Step::Request(Kind::StandBy, returned.id));
         }
 
-        let is_ready = |member: &&Member| {
-            let may_vote = match member.seat {
-                Seat::Voter => false,
-                Seat::Joining => true,
-                Seat::Standby => member.lasted >= timeouts(STEADY_AFTER),
-            };
-            may_vote && member.contact == Contact::Answering && member.is_in_sync
-        };
-        let ready = others.iter().filter(is_ready).min_by_key(|member| member.seat != Seat::Joining);
+        let voters = || others.iter().filter(|member| member.seat == Seat::Voter);
+        // The leader is a voter too.
+        let voter_count = voters().count() + 1;
         let silent =
-            voters().filter(|voter| voter.contact != Contact::Answering).max_by_key(|it| it.silence());
+            voters().filter(|voter| voter.contact != Contact::Answering).max_by_key(|voter| voter.silence());
+        let is_overdue = |voter: &Member| voter.silence() >= self.timeouts(SWAP_AFTER);
 
-        match (ready, silent) {
+        // A new member goes before a standby.
+        let ready = others
+            .iter()
+            .filter(|member| self.is_ready(member))
+            .min_by_key(|member| member.seat != Seat::Joining);
+        if let Some(ready) = ready {
+            let promotion = ChangeOp::Promote(ready.id);
+
             // One more voter beside a dead one would not survive one more failure, and a swap does.
-            (Some(ready), Some(silent)) => {
-                let is_due = silent.silence() >= timeouts(SWAP_AFTER);
-                return is_due.then(|| demote(silent, Some(ChangeOp::Promote(ready.id))));
+            if let Some(silent) = silent {
+                if !is_overdue(silent) {
+                    return None;
+                }
+                return Some(demote(silent, Some(promotion)));
             }
-            (Some(ready), None) if seated < self.voters => {
-                return Some(Step::Change(vec![ChangeOp::Promote(ready.id)]));
+
+            if voter_count < self.voters {
+                return Some(Step::Change(vec![promotion]));
             }
-            (Some(ready), None) if ready.seat == Seat::Joining => {
+            if ready.seat == Seat::Joining {
                 return Some(Step::Request(Kind::StandBy, ready.id));
             }
-            _ => {}
         }
 
         // With an even number of voters, this never lowers the number of further failures that the cluster survives.
-        let is_overdue = |voter: &&Member| voter.silence() >= timeouts(SWAP_AFTER);
-        if let Some(silent) = silent.filter(is_overdue).filter(|_| seated >= 4 && seated % 2 == 0) {
+        let may_shrink = voter_count >= 4 && voter_count % 2 == 0;
+        if let Some(silent) = silent
+            && is_overdue(silent)
+            && may_shrink
+        {
             return Some(demote(silent, None));
         }
 
-        // A process that still runs may only be receiving a snapshot.
-        let gone =
-            others.iter().filter(|member| member.seat != Seat::Voter && member.contact == Contact::Silent);
-        gone.filter(|member| member.lasted >= timeouts(ABSENT_AFTER)).find_map(|member| {
-            let is_forgotten = self.forget_after.is_some_and(|after| member.lasted >= after);
-            match (member.is_absent, is_forgotten) {
-                (false, _) => Some(Step::Request(Kind::Absent, member.id)),
-                (true, true) => Some(Step::Request(Kind::Remove, member.id)),
-                (true, false) => None,
-            }
-        })
+        others.iter().find_map(|member| self.decide_absence(member))
+    }
+
+    /// Returns whether `member` can take a voter's seat now.
+    fn is_ready(&self, member: &Member) -> bool {
+        let is_eligible = match member.seat {
+            Seat::Voter => false,
+            Seat::Joining => true,
+            Seat::Standby => member.lasted >= self.timeouts(STEADY_AFTER),
+        };
+        is_eligible && member.contact == Contact::Answering && member.is_in_sync
+    }
+
+    /// Returns the step that marks a long silent learner as absent, or that removes it later, if either is due.
+    fn decide_absence(&self, member: &Member) -> Option<Step> {
+        // A stuck member does not count: a process that still runs may only be receiving a snapshot.
+        let is_silent_learner = member.seat != Seat::Voter && member.contact == Contact::Silent;
+        if !is_silent_learner || member.lasted < self.timeouts(ABSENT_AFTER) {
+            return None;
+        }
+
+        if !member.is_absent {
+            return Some(Step::Request(Kind::Absent, member.id));
+        }
+
+        let is_forgotten = self.forget_after.is_some_and(|after| member.lasted >= after);
+        is_forgotten.then_some(Step::Request(Kind::Remove, member.id))
+    }
+
+    fn timeouts(&self, count: u32) -> Duration {
+        self.election_timeout * count
     }
 }
 

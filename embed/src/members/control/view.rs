@@ -37,6 +37,7 @@ pub(super) async fn observe(client: Client, channels: Vec<watch::Sender<Option<A
     let mut progress = node.progress();
     let mut current = false;
     let mut until_current = pin!(until_current(node));
+
     loop {
         progress.mark_unchanged();
         let Ok(status) = node.status().await else { return };
@@ -45,6 +46,7 @@ pub(super) async fn observe(client: Client, channels: Vec<watch::Sender<Option<A
             sleep(RETRY).await;
             continue;
         };
+
         let is_committed = status.raft.membership_index <= status.raft.commit;
         let view =
             Some(Arc::new(View { current, list, raft: status.raft.membership, is_committed, unproven }));
@@ -53,10 +55,16 @@ pub(super) async fn observe(client: Client, channels: Vec<watch::Sender<Option<A
                 channel.send_replace(view.clone());
             }
         }
+
         sleep(PAUSE).await;
         tokio::select! {
             biased;
-            is_current = &mut until_current, if !current => if is_current { current = true } else { return },
+            is_current = &mut until_current, if !current => {
+                if !is_current {
+                    return;
+                }
+                current = true;
+            }
             changed = progress.changed() => if changed.is_err() { return },
         }
     }
@@ -89,8 +97,9 @@ impl View {
 impl MemberList {
     /// Returns whether `id` was removed from `cluster`. A future member either has an unused id or is being added.
     pub(crate) fn was_removed(&self, cluster: u64, id: u64) -> bool {
-        let used = self.cluster == cluster && id < self.next_id;
-        let awaited = self.pending.as_ref().is_some_and(|request| request.id == id);
-        used && !awaited && self.members.iter().all(|member| member.id != id)
+        let is_id_used = self.cluster == cluster && id < self.next_id;
+        let is_requested = self.pending.as_ref().is_some_and(|request| request.id == id);
+        let is_member = self.members.iter().any(|member| member.id == id);
+        is_id_used && !is_requested && !is_member
     }
 }
