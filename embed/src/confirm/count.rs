@@ -41,7 +41,7 @@ pub(crate) struct Count {
     pub(crate) full_disks: Vec<u64>,
 }
 
-/// The latest state that is a fact.
+/// The latest confirmed state.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Confirmed {
     /// The index of its comparison, or 0 if there has been none.
@@ -124,27 +124,34 @@ impl Count {
 
         self.voters = voters.to_vec();
         self.learners = learners.to_vec();
+
+        let is_member = |id: &u64| voters.contains(id) || learners.contains(id);
         self.verdicts.retain_voters(voters);
-        self.confirmed.members.retain(|id| voters.contains(id) || learners.contains(id));
-        self.full_disks.retain(|id| voters.contains(id) || learners.contains(id));
-        self.hold.take_if(|hold| !voters.contains(&hold.node) && !learners.contains(&hold.node));
+        self.confirmed.members.retain(is_member);
+        self.full_disks.retain(is_member);
+        self.hold.take_if(|hold| !is_member(&hold.node));
         for comparison in &mut self.open {
             comparison.reports.retain(|report| voters.contains(&report.node));
         }
+
+        // With fewer voters, the remaining reports may be a majority.
         self.tally()
     }
 
-    /// Returns the members for whose sake the cluster refuses growth. It can do without a learner.
+    /// Returns the voters with a full disk, for which the cluster refuses growth. It can do without a learner.
     pub(crate) fn full_voters(&self) -> impl Iterator<Item = u64> {
         self.full_disks.iter().copied().filter(|id| self.voters.contains(id))
     }
 
     /// Opens a comparison, unless a member's state is being chosen.
     pub(crate) fn compare(&mut self, index: u64) {
-        if self.chooser().is_none() {
-            self.open.drain(..(self.open.len() + 1).saturating_sub(MAX_OPEN));
-            self.open.push(Comparison { index, reports: Vec::new() });
+        if self.chooser().is_some() {
+            return;
         }
+
+        let surplus = (self.open.len() + 1).saturating_sub(MAX_OPEN);
+        self.open.drain(..surplus);
+        self.open.push(Comparison { index, reports: Vec::new() });
     }
 
     /// Begins a hold, in place of any other.
@@ -159,7 +166,8 @@ impl Count {
 
     /// Ends the hold, if there is one.
     pub(crate) fn release(&mut self) {
-        if self.hold.take().is_some_and(|hold| hold.keeps_state) {
+        let Some(hold) = self.hold.take() else { return };
+        if hold.keeps_state {
             self.open.clear();
         }
     }
@@ -167,6 +175,8 @@ impl Count {
     /// Counts a report. Returns whether it confirms a comparison.
     pub(crate) fn report(&mut self, report: Report) -> bool {
         let Report { node, comparison: index, hash, basis, is_aside } = report;
+
+        // While a member's state is being chosen, its report confirms alone, and no other counts.
         if let Some(hold) = self.chooser() {
             let is_chosen = hold.node == node && hold.index == index;
             if is_chosen {
@@ -177,13 +187,19 @@ impl Count {
             return is_chosen;
         }
 
-        if index == self.confirmed.index && !is_aside && is_same(hash, self.confirmed.hash) {
+        // A report that arrives after the confirmation still shows that its sender had that state.
+        let is_late_match = index == self.confirmed.index && !is_aside && is_same(hash, self.confirmed.hash);
+        if is_late_match {
             self.matched(Matched { node, comparison: index });
         }
 
-        // Otherwise its sender may have departed from the latest confirmation without knowing it.
-        let counts = basis == self.confirmed.index && self.voters.contains(&node);
-        let Some(comparison) = self.open.iter_mut().find(|open| counts && open.index == index) else {
+        // A sender that has not passed the latest confirmation may have departed from it without knowing.
+        let is_basis_current = basis == self.confirmed.index;
+        if !is_basis_current || !self.voters.contains(&node) {
+            return false;
+        }
+
+        let Some(comparison) = self.open.iter_mut().find(|open| open.index == index) else {
             return false;
         };
         comparison.reports.retain(|earlier| earlier.node != node);
@@ -194,6 +210,7 @@ impl Count {
         if comparison.reports.iter().any(differs) {
             self.disputed = self.disputed.max(index);
         }
+
         self.tally()
     }
 
@@ -205,13 +222,11 @@ impl Count {
 
     pub(crate) fn matched(&mut self, Matched { node, comparison }: Matched) {
         // An earlier comparison may precede commands that were acknowledged before the learner was added.
-        if self
-            .unproven
-            .get(&node)
-            .is_some_and(|added| (added + 1..=self.confirmed.index).contains(&comparison))
-        {
+        let is_proof = |added: &u64| (added + 1..=self.confirmed.index).contains(&comparison);
+        if self.unproven.get(&node).is_some_and(is_proof) {
             self.unproven.remove(&node);
         }
+
         if comparison == self.confirmed.index && !self.confirmed.members.contains(&node) {
             self.confirmed.members.push(node);
         }
@@ -234,23 +249,31 @@ impl Count {
             let largest = comparison.leading().map_or(0, |(_, members)| members.len());
             let counted =
                 comparison.not_aside(self.voters.len()).saturating_sub(comparison.abstainers().len());
-            (largest + missing) * 2 <= counted && largest > 0
+
+            let can_reach_majority = (largest + missing) * 2 > counted;
+            largest > 0 && !can_reach_majority
         })
     }
 
-    /// Confirms the latest comparison that has a majority, if any.
+    /// Confirms the latest comparison that has a majority. Returns whether there is one.
     fn tally(&mut self) -> bool {
         let voters = self.voters.len();
         let confirmed = self.open.iter().rev().find_map(|comparison| comparison.result(voters));
-        confirmed.map(|confirmed| self.confirm(confirmed)).is_some()
+        let Some(confirmed) = confirmed else { return false };
+
+        self.confirm(confirmed);
+        true
     }
 
     fn confirm(&mut self, confirmed: Confirmed) {
         self.open.retain(|comparison| comparison.index > confirmed.index);
-        // Their senders repeat them, unless they now find that they have departed.
+
+        // The later reports name an older confirmation as their basis. Their senders repeat them, unless they now find
+        // that they have departed.
         for comparison in &mut self.open {
             comparison.reports.clear();
         }
+
         self.disputed = 0;
         self.verdicts.confirm(confirmed.index);
         self.confirmed = confirmed;
@@ -262,14 +285,18 @@ impl Comparison {
     fn result(&self, voters: usize) -> Option<Confirmed> {
         let voters = self.not_aside(voters);
         let abstainers = self.abstainers();
-        let confirmed = |hash, members| Confirmed { index: self.index, hash, members, is_chosen: false };
 
-        match self.leading() {
-            Some((hash, members)) if members.len() * 2 > voters.saturating_sub(abstainers.len()) => {
-                Some(confirmed(Some(hash), members))
-            }
-            _ => (abstainers.len() * 2 > voters).then(|| confirmed(None, abstainers)),
+        let voters_with_hash = voters.saturating_sub(abstainers.len());
+        if let Some((hash, members)) = self.leading()
+            && members.len() * 2 > voters_with_hash
+        {
+            return Some(Confirmed { index: self.index, hash: Some(hash), members, is_chosen: false });
         }
+
+        if abstainers.len() * 2 > voters {
+            return Some(Confirmed { index: self.index, hash: None, members: abstainers, is_chosen: false });
+        }
+        None
     }
 
     /// Returns the hash with the most reports, and their senders.
@@ -278,6 +305,7 @@ impl Comparison {
         hashes.map(|hash| (hash, self.senders_of(Some(hash)))).max_by_key(|(_, members)| members.len())
     }
 
+    /// Returns how many of the `voters` do not stand aside.
     fn not_aside(&self, voters: usize) -> usize {
         voters.saturating_sub(self.reports.iter().filter(|report| report.is_aside).count())
     }
@@ -292,8 +320,12 @@ impl Comparison {
     }
 }
 
+/// Returns whether two hashes match, or both are missing.
 fn is_same(a: Option<StateHash>, b: Option<StateHash>) -> bool {
-    a.zip(b).map_or(a == b, |(a, b)| a.matches(b))
+    match a {
+        Some(a) => b.is_some_and(|b| a.matches(b)),
+        None => b.is_none(),
+    }
 }
 
 #[cfg(test)]

@@ -95,15 +95,18 @@ impl Standing {
     /// Returns the oldest report of `node` that the count lacks. A replica that has departed sends none, unless it
     /// `goes_on` with its state, in which case it abstains, or it stands aside.
     pub(crate) fn due_report(&self, node: u64, goes_on: bool) -> Option<Report> {
-        let count =
-            self.count.as_ref().filter(|count| count.voters.contains(&node) && count.chooser().is_none())?;
+        let count = self.count_of_voter(node)?;
+        if count.chooser().is_some() {
+            return None;
+        }
+
         let report_for = |comparison: u64| match self.departure {
             Some(departure) if departure.cause.is_binding() => {
                 Some(Report { node, comparison, hash: None, basis: count.confirmed.index, is_aside: true })
             }
             Some(_) if goes_on => self.report(node, comparison).map(|report| Report { hash: None, ..report }),
             Some(_) => None,
-            // Its objection goes first. Otherwise a verdict could fail a step that is part of a confirmed state.
+            // An objection goes first. Otherwise a verdict could fail a step that is part of a confirmed state.
             None if count.verdicts.first_contested().is_some_and(|step| step.index <= comparison) => None,
             None => self.report(node, comparison),
         };
@@ -115,33 +118,43 @@ impl Standing {
 
     /// Returns this replica's report for an open comparison, if it has hashed its state there.
     pub(crate) fn report(&self, node: u64, comparison: u64) -> Option<Report> {
-        // A confirmation lets the steps stand that have no verdict.
-        if self.broken_at.is_some() || self.first_undecided().is_some_and(|step| step.index <= comparison) {
+        // A confirmation lets the steps stand that have no verdict, so a report must wait for the verdicts before it.
+        let has_earlier_failure = self.first_undecided().is_some_and(|step| step.index <= comparison);
+        if self.broken_at.is_some() || has_earlier_failure {
             return None;
         }
-        let hash = self.own.get(&comparison)?.filter(|_| !self.is_arbitrary);
+
+        let own = *self.own.get(&comparison)?;
+        let hash = if self.is_arbitrary { None } else { own };
         Some(Report { node, comparison, hash, basis: self.count.as_ref()?.confirmed.index, is_aside: false })
     }
 
     /// Returns a match of `node` that the cluster needs to know of: to promote it, or to ask it for a snapshot.
     pub(crate) fn due_match(&self, node: u64) -> Option<Matched> {
-        let count = self.count.as_ref().filter(|_| self.departure.is_none() && self.matched > 0)?;
-        let proves = count.unproven.get(&node).is_some_and(|added| self.matched > *added);
+        let count = self.count.as_ref()?;
+        if self.departure.is_some() || self.matched == 0 {
+            return None;
+        }
 
-        // In a busy cluster, the next report does that.
+        let proves_learner = count.unproven.get(&node).is_some_and(|added| self.matched > *added);
+
+        // In a busy cluster, the next report shows that this voter can provide a snapshot.
         let is_at_rest = count.open.is_empty() && count.changed <= count.confirmed.index;
         let is_source =
             count.voters.contains(&node) && self.is_witness && self.matched == count.confirmed.index;
+        let announces_source = is_at_rest && is_source && !count.confirmed.members.contains(&node);
 
-        let is_due = proves || (is_at_rest && is_source && !count.confirmed.members.contains(&node));
+        let is_due = proves_learner || announces_source;
         is_due.then_some(Matched { node, comparison: self.matched })
     }
 
     /// Returns whether `node` is a learner that needs a new comparison to prove its state.
     pub(crate) fn needs_comparison(&self, node: u64) -> bool {
-        let added = self.count.as_ref().and_then(|count| count.unproven.get(&node));
-        added.is_some_and(|added| self.matched <= *added && !self.has_compared_since(added + 1))
-            && !self.is_in_doubt()
+        let Some(count) = &self.count else { return false };
+        let Some(&added) = count.unproven.get(&node) else { return false };
+
+        // Only a comparison that follows the learner's admission proves anything.
+        self.matched <= added && !self.has_compared_since(added + 1) && !self.is_in_doubt()
     }
 
     /// Returns whether this replica has a hash for an open comparison at or after `index`.
@@ -171,7 +184,10 @@ impl Standing {
     }
 
     pub(crate) fn first_undecided(&self) -> Option<Step> {
-        self.undecided.first().filter(|_| self.broken_at.is_none()).map(|failure| failure.step)
+        if self.broken_at.is_some() {
+            return None;
+        }
+        self.undecided.first().map(|failure| failure.step)
     }
 
     pub(crate) const fn is_decided(&self) -> bool {
@@ -195,7 +211,7 @@ impl Standing {
             .collect()
     }
 
-    /// Returns the count, if `node` has a say in verdicts.
+    /// Returns the count, if `node` is a voter.
     fn count_of_voter(&self, node: u64) -> Option<&Count> {
         self.count.as_ref().filter(|count| count.voters.contains(&node))
     }
@@ -205,12 +221,14 @@ impl Standing {
         let verdicts = &self.count_of_voter(node)?.verdicts;
         let counted = verdicts.vote_of(node);
 
+        // A replica that has departed stands aside, so that the remaining voters can be a majority.
         if self.departure.is_some() && self.undecided.is_empty() {
             let is_due = verdicts.first_contested().is_some() && counted.is_none_or(|vote| !vote.is_aside);
             return is_due.then_some(Vote { node, failures: Vec::new(), is_aside: true });
         }
 
-        let is_counted = |it| counted.is_some_and(|vote| !vote.is_aside && vote.failures.contains(it));
+        let is_counted =
+            |failure| counted.is_some_and(|vote| !vote.is_aside && vote.failures.contains(failure));
         let is_due = self.broken_at.is_none() && !self.undecided.iter().all(is_counted);
         is_due.then(|| Vote { node, failures: self.undecided.clone(), is_aside: false })
     }
@@ -228,11 +246,16 @@ impl Standing {
     /// Returns the verdict that `node`, which leads in `term`, may give on its own failures without the `waived` voters.
     pub(crate) fn due_failure(&self, node: u64, term: u64, waived: &[u64]) -> Option<Verdict> {
         let Count { verdicts, voters, .. } = self.count_of_voter(node)?;
+        if self.broken_at.is_some() {
+            return None;
+        }
+
+        // A verdict decides every step up to its last, so it ends before the first failure that cannot be declared.
         let own = self.undecided.iter().map(|failure| failure.step);
         let failed: Vec<_> =
             own.take_while(|step| verdicts.check_failure(*step, voters, waived).is_ok()).collect();
 
-        let through = failed.last().copied().filter(|_| self.broken_at.is_none())?;
+        let through = *failed.last()?;
         Some(Verdict { node, term, after: verdicts.decided, through, failed })
     }
 }

@@ -43,7 +43,7 @@ pub(crate) struct Vote {
     pub(crate) is_aside: bool,
 }
 
-/// Decides the steps in `after..=through`, without the first.
+/// Decides the steps that follow `after`, up to and including `through`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Verdict {
     /// The member that has these outcomes.
@@ -65,7 +65,11 @@ pub(crate) struct Verdict {
 impl Verdict {
     /// Returns whether it is valid in an entry of `term`, if the previous one has ended at `decided`.
     pub(crate) fn follows(&self, decided: Step, term: u64) -> bool {
-        self.after == decided && self.through > decided && (self.failed.is_empty() || self.term == term)
+        // Each verdict names the one before it, so the first in the log wins.
+        let is_next = self.after == decided && self.through > decided;
+        // A failure is bound to its term, because a later leader may have replied.
+        let is_term_valid = self.failed.is_empty() || self.term == term;
+        is_next && is_term_valid
     }
 }
 
@@ -115,7 +119,7 @@ pub(crate) enum Obstacle {
 }
 
 impl Verdicts {
-    /// Drops what concerns the members.
+    /// Returns the verdicts with which a restored or recovered cluster continues: without the votes and the repliers.
     pub(crate) fn for_new_cluster(&self) -> Self {
         Self { decided: self.decided, failed: self.failed, ..Self::default() }
     }
@@ -125,8 +129,10 @@ impl Verdicts {
         vote.failures.retain(|failure| failure.step > self.decided && failure.step.index > confirmed);
 
         let Some(earlier) = self.votes.iter_mut().find(|earlier| earlier.node == vote.node) else {
-            return self.votes.push(vote);
+            self.votes.push(vote);
+            return;
         };
+
         vote.failures.retain(|failure| !earlier.failures.contains(failure));
         earlier.failures.extend(vote.failures);
         earlier.is_aside = vote.is_aside;
@@ -134,13 +140,14 @@ impl Verdicts {
 
     /// Applies a verdict from an entry of `term`. Returns whether it is valid.
     pub(crate) fn decide(&mut self, verdict: &Verdict, term: u64) -> bool {
-        let is_valid = verdict.follows(self.decided, term);
-        if is_valid {
-            self.decided = verdict.through;
-            self.failed += verdict.failed.len() as u64;
-            self.retain_failures(|step| step > verdict.through);
+        if !verdict.follows(self.decided, term) {
+            return false;
         }
-        is_valid
+
+        self.decided = verdict.through;
+        self.failed += verdict.failed.len() as u64;
+        self.retain_failures(|step| step > verdict.through);
+        true
     }
 
     /// Forgets what a confirmation at `index` has settled.
@@ -161,6 +168,7 @@ impl Verdicts {
         self.votes.retain(|vote| !vote.failures.is_empty());
     }
 
+    /// Notes that `build` replies from `index` on, in place of any other.
     pub(crate) fn set_replier(&mut self, build: u64, index: u64) {
         self.repliers.retain(|replier| replier.build != build);
         for replier in &mut self.repliers {
@@ -182,7 +190,8 @@ impl Verdicts {
 
     /// Returns the builds that may have replied to `step`.
     fn repliers_since(&self, step: Step) -> impl Iterator<Item = u64> {
-        let since = self.repliers.iter().filter(move |it| it.until.is_none_or(|until| until > step.index));
+        let since =
+            self.repliers.iter().filter(move |replier| replier.until.is_none_or(|until| until > step.index));
         since.map(|replier| replier.build)
     }
 
@@ -204,13 +213,19 @@ impl Verdicts {
 
         let counted = voters.iter().copied().filter(|node| !is_aside(node));
         let (failed, missing): (Vec<u64>, Vec<u64>) = counted.partition(has_failed);
-        if failed.len() <= missing.len() || missing.iter().any(|node| !waived.contains(node)) {
+
+        // A majority is not enough: a success outranks a failure, and a missing voter may have applied the step.
+        let has_majority = failed.len() > missing.len();
+        let are_missing_waived = missing.iter().all(|node| waived.contains(node));
+        if !has_majority || !are_missing_waived {
             return Err(Obstacle::Missing(missing));
         }
 
+        // The step must have failed on every build that may have acknowledged it.
         let fails_on = |build| {
-            let mut failures = self.votes.iter().flat_map(|vote| &vote.failures);
-            failures.any(|it| it.step == step && (it.build == build || it.build == Failure::EVERY_BUILD))
+            let failures = self.votes.iter().flat_map(|vote| &vote.failures);
+            let mut of_step = failures.filter(|failure| failure.step == step);
+            of_step.any(|failure| failure.build == build || failure.build == Failure::EVERY_BUILD)
         };
         if self.repliers_since(step).all(fails_on) { Ok(()) } else { Err(Obstacle::OtherBuild) }
     }
