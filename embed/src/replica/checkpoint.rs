@@ -29,24 +29,30 @@ struct History {
 }
 
 impl<M: StateMachine> Replica<M> {
+    /// Begins a checkpoint at `at`. Returns `None` if the state must not be stored now.
     pub(super) fn save(&mut self, at: LogId) -> Result<Option<PendingCheckpoint>, StateError> {
         if let Some(error) = self.apply_error() {
             return Err(error);
         }
+
         // A release that computes another state must leave the previous one's data as it was.
         let is_catching_up = self.count.is_some() && !self.monitor.has_caught_up.get() && self.last.is_some();
         if self.is_unverified() || is_catching_up {
             if self.postponed < MAX_POSTPONED {
-                self.postponed += u8::from(self.last.is_some());
+                if self.last.is_some() {
+                    self.postponed += 1;
+                }
                 return Ok(None);
             }
             self.monitor.set_replaying(false);
         }
 
-        // The last checkpoint then has the hash by which a restart finds the departure again. A corrected release
-        // can also go on from there. The state of this member can be chosen even so, and is written from a checkpoint.
+        // A replica that has departed keeps its last checkpoint. That has the hash by which a restart finds the
+        // departure again, and a corrected release can go on from there. The exception is a state that is being chosen,
+        // because its snapshot is written from a checkpoint.
         let is_being_chosen = self.current_hold().is_some_and(|hold| self.monitor.is_chosen_at(hold.index));
-        if self.has_given_up || (self.monitor.is_withdrawn.get() && !is_being_chosen) {
+        let is_discarded = self.monitor.is_withdrawn.get() && !is_being_chosen;
+        if self.has_given_up || is_discarded {
             return Ok(None);
         }
 
@@ -66,10 +72,12 @@ impl<M: StateMachine> Replica<M> {
         self.sessions.begin_checkpoint(at, data)
     }
 
-    /// Returns whether the state comes from a replay that has yet to be verified. That of a checkpoint does not, and a
-    /// new leader may have to send it before it can commit and replay anything.
+    /// Returns whether the state comes from a replay that has yet to be verified.
     pub(super) fn is_unverified(&self) -> bool {
-        self.monitor.is_replaying() && (self.last.is_some() || self.applied() == LogId::ZERO)
+        // The state of a checkpoint is no result of the replay, and a new leader may have to send it before it can
+        // commit and replay anything.
+        let is_stored_state = || self.last.is_none() && self.applied() != LogId::ZERO;
+        self.monitor.is_replaying() && !is_stored_state()
     }
 
     /// Continues from the state machine's checkpoint, if it has one.
@@ -77,6 +85,7 @@ impl<M: StateMachine> Replica<M> {
         let Some(data) = self.sessions.checkpoint_data().filter(|data| !data.is_empty()) else {
             return Ok(());
         };
+
         let mut data = &data[..];
         self.read_head(&mut data)?;
         let history: History = read_message(&mut data)?.ok_or("it is truncated")?;

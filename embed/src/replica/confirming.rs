@@ -52,13 +52,18 @@ impl<M: StateMachine> Replica<M> {
         // A replay looks for verdicts before it gets here, so in a restored cluster they continue the old ones.
         let verdicts = self.count.take().map(|count| count.verdicts.for_new_cluster()).unwrap_or_default();
         self.count = Some(Count { verdicts, ..Count::default() });
+
         self.monitor.set_changed_at(index.0);
         self.follow_members(index, members);
         self.compare(index);
     }
 
     pub(super) fn follow_members(&mut self, index: Index, members: &RaftMembers) {
-        self.change_count(|count| count.set_members(index.0, &members.voters, &members.learners));
+        let Some(count) = &mut self.count else { return };
+        let has_confirmed = count.set_members(index.0, &members.voters, &members.learners);
+        if has_confirmed {
+            self.follow_confirmation();
+        }
     }
 
     pub(super) fn compare(&mut self, index: Index) {
@@ -73,7 +78,11 @@ impl<M: StateMachine> Replica<M> {
     }
 
     pub(super) fn count_report(&mut self, report: Report) {
-        self.change_count(|count| count.report(report));
+        let Some(count) = &mut self.count else { return };
+        let has_confirmed = count.report(report);
+        if has_confirmed {
+            self.follow_confirmation();
+        }
     }
 
     pub(super) fn count_match(&mut self, matched: Matched) {
@@ -85,7 +94,9 @@ impl<M: StateMachine> Replica<M> {
     pub(super) fn count_space(&mut self, SpaceReport { node, is_full }: SpaceReport) {
         if let Some(count) = &mut self.count {
             count.full_disks.retain(|other| *other != node);
-            count.full_disks.extend(is_full.then_some(node));
+            if is_full {
+                count.full_disks.push(node);
+            }
         }
     }
 
@@ -142,22 +153,28 @@ impl<M: StateMachine> Replica<M> {
 
     /// Hashes the state for the comparison that the current entry has opened.
     fn hash_for(&mut self, index: Index) {
-        let Some(count) = self.count.as_ref().filter(|count| count.latest() == index.0) else { return };
-        let is_choice = count.chooser().is_some();
-
-        // A hand-written state machine has no versions, so its past may have had another hash.
-        let is_past =
-            index.0 < self.known_confirmation || !(self.is_typed() || self.monitor.has_caught_up.get());
-        if !is_choice && (is_past || self.monitor.is_withdrawn.get()) {
+        let Some(count) = &self.count else { return };
+        if count.latest() != index.0 {
             return;
         }
 
-        // The rebuild comes by here again.
+        // A later confirmation is going to be checked instead.
+        let is_superseded = index.0 < self.known_confirmation;
+        // A hand-written state machine has no versions, so its past may have had another hash.
+        let is_comparable = self.is_typed() || self.monitor.has_caught_up.get();
+        let may_skip = is_superseded || !is_comparable || self.is_withdrawn();
+        let is_choice = count.chooser().is_some();
+        if may_skip && !is_choice {
+            return;
+        }
+
+        // The rebuild applies this entry again.
         if self.broken_at.is_some() && !self.is_withdrawn() {
             return;
         }
         if self.has_given_up {
-            return self.depart(index, Cause::Choice);
+            self.depart(index, Cause::Choice);
+            return;
         }
 
         // A state machine may buffer its changes until it is flushed.
@@ -166,7 +183,7 @@ impl<M: StateMachine> Replica<M> {
             return;
         }
 
-        let hash = self.checks.compares.then(|| self.split_hash()).flatten();
+        let hash = if self.checks.compares { self.split_hash() } else { None };
         self.monitor.standing().own.insert(index.0, hash);
         self.monitor.hashed().compared = Some((index, hash));
         self.compare_at = index;
@@ -180,17 +197,21 @@ impl<M: StateMachine> Replica<M> {
     /// Returns the hash for the runtime, which logs and counts differences. A replica at rest also checks itself by it.
     pub(super) fn current_hash(&self) -> Option<StateHash> {
         let last = self.last.map(|last| last.index);
-        let compared = self.monitor.hashed().compared.take().filter(|(index, _)| Some(*index) == last);
-        compared.map_or_else(
-            || {
-                let hash = self.split_hash();
-                self.check_at_rest(|| hash);
-                hash
-            },
-            |(_, hash)| hash,
-        )
+        let compared = self.monitor.hashed().compared.take();
+
+        // The last entry was a comparison, and has already hashed this state.
+        if let Some((index, hash)) = compared
+            && Some(index) == last
+        {
+            return hash;
+        }
+
+        let hash = self.split_hash();
+        self.check_at_rest(|| hash);
+        hash
     }
 
+    /// Hashes the state in two parts, for the contents and for the order of lists. A failure is reported as a problem.
     pub(super) fn split_hash(&self) -> Option<StateHash> {
         let began = Instant::now();
         let hash = catch(|| StateHash::try_of(|| self.machine().state_hash()));
@@ -205,18 +226,15 @@ impl<M: StateMachine> Replica<M> {
         hash.ok().flatten()
     }
 
-    /// Changes the count, and checks this replica if that has confirmed a comparison.
-    fn change_count(&mut self, change: impl FnOnce(&mut Count) -> bool) {
-        if !self.count.as_mut().is_some_and(change) {
-            return;
-        }
+    /// Checks this replica against the comparison that the current entry has confirmed.
+    fn follow_confirmation(&mut self) {
         self.unconfirmed_bytes = 0;
         self.monitor.is_full.set(false);
 
         let index = self.count.as_ref().map_or(0, |count| count.confirmed.index);
         let own = self.monitor.standing().own.remove(&index);
 
-        // A broken replica does not know its outcomes. The rebuild comes by here again.
+        // A broken replica does not know its outcomes. The rebuild applies this entry again.
         if self.broken_at.is_none() {
             self.overrule_failures_through(index);
         }
@@ -231,9 +249,15 @@ impl<M: StateMachine> Replica<M> {
         let is_at_rest = confirmed >= self.monitor.changed_at() && !self.has_given_up;
 
         // The hash of a hand-written state machine is comparable only within a run. Nor could it be repaired alone.
-        let is_comparable = self.is_typed()
-            || (self.monitor.standing().matched == confirmed && self.members.members.len() > 1);
-        (is_at_rest && is_comparable && self.checks.compares).then(|| self.check(own(), false))
+        let has_matched_among_peers =
+            || self.monitor.standing().matched == confirmed && self.members.members.len() > 1;
+        let is_comparable = self.is_typed() || has_matched_among_peers();
+        if !is_at_rest || !is_comparable || !self.checks.compares {
+            return None;
+        }
+
+        let matches = self.check(own(), false);
+        Some(matches)
     }
 
     /// Compares `own` with the confirmed hash. `is_new` if that was only just confirmed.
@@ -241,37 +265,54 @@ impl<M: StateMachine> Replica<M> {
         let Some(Count { confirmed, .. }) = &self.count else { return true };
         let differs = own.zip(confirmed.hash).is_some_and(|(own, confirmed)| !own.matches(confirmed));
 
-        let was_arbitrary = self.monitor.standing().is_arbitrary;
-        let is_arbitrary = was_arbitrary || (differs && self.has_arbitrary_hash());
-        let is_chosen = is_new && confirmed.is_chosen;
+        // A difference proves nothing if equal states can have different hashes.
+        let mut is_arbitrary = self.monitor.standing().is_arbitrary;
         if differs && !is_arbitrary {
-            self.depart(Index(confirmed.index), if is_chosen { Cause::Choice } else { Cause::Hash });
+            is_arbitrary = self.has_arbitrary_hash();
+        }
+
+        let is_chosen = is_new && confirmed.is_chosen;
+        let has_departed = differs && !is_arbitrary;
+        if has_departed {
+            let cause = if is_chosen { Cause::Choice } else { Cause::Hash };
+            self.depart(Index(confirmed.index), cause);
             return false;
         }
 
+        let has_comparable_hash = own.is_some() && !is_arbitrary;
         let was_withdrawn = self.is_withdrawn();
         self.monitor.update_standing(|standing| {
             standing.is_arbitrary = is_arbitrary;
             standing.matched = confirmed.index;
-            standing.is_witness = confirmed.hash.is_none() || (own.is_some() && !is_arbitrary);
+            standing.is_witness = confirmed.hash.is_none() || has_comparable_hash;
             standing.is_inherited = false;
-            // Any other replica that has departed must be repaired, even if later commands have hidden the difference.
-            let is_damaged = self.monitor.is_damaged.get();
-            standing
-                .departure
-                .take_if(|it| !is_damaged && (is_chosen || !(self.checks.enforces || it.cause.is_outcome())));
+
+            // A match ends a departure only if this state was just chosen, or the node was allowed to keep it. Any
+            // other replica that has departed must be repaired, even if later commands have hidden the difference.
+            if let Some(departure) = standing.departure {
+                let may_keep_state = !self.checks.enforces && !departure.cause.is_outcome();
+                let needs_no_repair = is_chosen || may_keep_state;
+                if needs_no_repair && !self.monitor.is_damaged.get() {
+                    standing.departure = None;
+                }
+            }
             self.monitor.is_withdrawn.set(standing.departure.is_some());
         });
+
         if was_withdrawn && !self.is_withdrawn() {
             self.adapter.report_gap(self.machine());
         }
         true
     }
 
+    /// Notes that the state is not the confirmed one, and withdraws it unless the node may go on with it.
     pub(super) fn depart(&self, index: Index, cause: Cause) {
-        self.monitor.is_withdrawn.set(self.is_withdrawn() || self.checks.enforces || cause.is_binding());
+        let must_withdraw = self.checks.enforces || cause.is_binding();
+        self.monitor.is_withdrawn.set(self.is_withdrawn() || must_withdraw);
+
         self.monitor.update_standing(|standing| {
-            standing.depart(index.0, !self.monitor.has_caught_up.get(), cause);
+            let is_in_replay = !self.monitor.has_caught_up.get();
+            standing.depart(index.0, is_in_replay, cause);
         });
     }
 

@@ -1,8 +1,8 @@
 //! The entries that are neither commands nor member updates, and what a replica does with each.
 //!
 //! Each is [`CONTROL`] followed by a protobuf message. The first release of this crate ignores such an entry. It must
-//! not ignore a [`Control::Migrate`], so that one is sent as a session command, at which it stops. One follows the
-//! initial state, even if the version is 1.
+//! not ignore a [`Control::Migrate`], so that one is sent as a session command, at which that release stops. A
+//! `Migrate` always follows the initial state, even if the version is 1.
 
 use bytes::Bytes;
 use quorate_core::{Entry, Index, LogId, StateMachine, sessions::Command};
@@ -177,13 +177,17 @@ impl<M: StateMachine> Replica<M> {
         self.count.is_none() && is_supported && !is_forming
     }
 
-    /// Returns the highest version to which the cluster may switch now, if there is one.
+    /// Returns the highest version to which a [`Control::Migrate`] may switch now, if there is one.
     fn next_version(&self) -> Option<u32> {
         let current = self.recorded.map_or(1, |recorded| recorded.version);
         // A founder that is slow to start must not hold up a new cluster.
         let common =
             if current == 0 { Release::of_started(&self.members) } else { Release::of_all(&self.members) };
-        common.map(|common| common.app).filter(|version| *version > current && self.count.is_none())
+        let supported = common?.app;
+
+        // After the gate, the version is switched during a hold instead.
+        let is_before_gate = self.count.is_none();
+        (is_before_gate && supported > current).then_some(supported)
     }
 
     /// Returns the envelope and the message in `entry`, if that is a control entry.
@@ -235,6 +239,7 @@ impl<M: StateMachine> Replica<M> {
                 self.has_writes = true;
             }
             Some(Control::ResetClock(())) if self.can_reset_clock() => self.reset_clock(entry.id, envelope),
+            // The condition above does not hold, so the entry has no effect.
             Some(
                 Control::Initial(_)
                 | Control::Migrate(_)
@@ -258,13 +263,18 @@ impl<M: StateMachine> Replica<M> {
         if piece.offset == 0 {
             self.pieces.clear();
         }
-        if !self.takes_initial_state() || piece.offset != self.pieces.len() as u64 {
+
+        let is_next = piece.offset == self.pieces.len() as u64;
+        if !self.takes_initial_state() || !is_next {
             return;
         }
+
         self.pieces.extend_from_slice(&piece.bytes);
         if (self.pieces.len() as u64) < piece.total {
             return;
         }
+
+        // An empty state means that the leader could not encode its own, so every replica keeps the one that it has.
         let state = std::mem::take(&mut self.pieces);
         if !state.is_empty()
             && let Err(error) = self.sessions.machine_mut().restore(&mut &state[..])
@@ -272,6 +282,7 @@ impl<M: StateMachine> Replica<M> {
             self.error = Some(format!("cannot read the cluster's initial state: {error}"));
             return;
         }
+
         self.recorded = Some(Recorded { version: 0, initial_hash: self.whole_hash(), protocol: 0 });
     }
 
@@ -287,14 +298,20 @@ impl<M: StateMachine> Replica<M> {
         if !self.is_typed() || to < self.version() {
             return;
         }
+
         let release = self.adapter.version();
         if to > release {
-            return self.monitor.fail(Stopped::Outdated { cluster: to, release });
+            self.monitor.fail(Stopped::Outdated { cluster: to, release });
+            return;
         }
-        let versions = self.version() + 1..=to;
-        // A state that is about to be replaced has not been rehearsed on.
-        self.has_given_up |= self.monitor.is_withdrawn.get();
+
+        // The migration has not been rehearsed on a state that is about to be replaced.
+        if self.monitor.is_withdrawn.get() {
+            self.has_given_up = true;
+        }
+
         if !self.has_given_up {
+            let versions = self.version() + 1..=to;
             let switch =
                 Switch { entry, envelope, versions, applied_at: index, fires_timers: self.count.is_none() };
             match runner {
@@ -302,6 +319,7 @@ impl<M: StateMachine> Replica<M> {
                 None => self.adapter.switch_version(self.sessions.machine_mut(), switch),
             }
         }
+
         info!(%index, "the application's state is at version {to}");
         self.recorded = Some(Recorded { version: to, ..self.recorded.unwrap_or_default() });
     }
@@ -311,7 +329,11 @@ impl<M: StateMachine> Replica<M> {
     }
 
     fn reset_clock(&mut self, entry: LogId, envelope: Option<Envelope>) {
-        let Some(envelope) = envelope.filter(|_| self.is_typed()) else { return };
+        let Some(envelope) = envelope else { return };
+        if !self.is_typed() {
+            return;
+        }
+
         self.adapter.reset_clock(self.sessions.machine_mut(), entry, envelope);
         info!(index = %entry.index, "the service's clock was reset");
 

@@ -15,26 +15,32 @@ impl<M: StateMachine> Replica<M> {
     }
 
     pub(super) fn set_replier(&mut self, entry: LogId, Replies { build, term }: Replies) {
-        if let Some(count) = self.count.as_mut().filter(|_| term == entry.term.0) {
+        if let Some(count) = &mut self.count
+            && term == entry.term.0
+        {
             count.verdicts.set_replier(build, entry.index.0);
         }
     }
 
     pub(super) fn apply_verdict(&mut self, entry: LogId, verdict: &Verdict) {
-        if !self.count.as_mut().is_some_and(|count| count.verdicts.decide(verdict, entry.term.0)) {
+        let Some(count) = &mut self.count else { return };
+        let is_valid = count.verdicts.decide(verdict, entry.term.0);
+        if !is_valid {
             return;
         }
+
         self.decided_ahead = self.decided_ahead.max(verdict.through);
         self.monitor.failures.skip(&verdict.failed, true);
 
-        // Its outcomes are unknown, or no longer matter.
+        // This replica's outcomes are unknown, or no longer matter.
         if self.has_given_up || self.is_withdrawn() {
             return;
         }
 
         let decided = self.undecided.partition_point(|failure| failure.step <= verdict.through);
-        let own = self.undecided.drain(..decided).map(|failure| failure.step);
-        if !own.eq(verdict.failed.iter().copied()) {
+        let own_failures = self.undecided.drain(..decided).map(|failure| failure.step);
+        let agrees = own_failures.eq(verdict.failed.iter().copied());
+        if !agrees {
             let step = verdict.through;
             self.depart(Index(step.index), Cause::Verdict { step, witness: verdict.node });
         }
@@ -51,8 +57,8 @@ impl<M: StateMachine> Replica<M> {
 
     /// A confirmation at `index` lets all earlier steps stand that have no verdict.
     pub(super) fn overrule_failures_through(&self, index: u64) {
-        let first = self.undecided.first().filter(|first| first.step.index <= index);
-        if let Some(first) = first.filter(|_| !self.is_withdrawn()) {
+        let Some(first) = self.undecided.first() else { return };
+        if first.step.index <= index && !self.is_withdrawn() {
             self.depart(Index(index), Cause::Failure(first.step));
         }
     }
@@ -65,6 +71,7 @@ impl<M: StateMachine> Replica<M> {
         if new.is_empty() {
             return;
         }
+
         if !self.is_withdrawn() {
             self.undecided.extend(new);
         }
@@ -78,9 +85,14 @@ impl<M: StateMachine> Replica<M> {
 
     /// Returns whether a reply to a command may leave this replica.
     pub(super) fn may_reply(&self) -> bool {
-        // Otherwise the members could not tell on which builds a step must fail.
+        let may_show_state = !self.is_withdrawn() && !self.is_undecided();
+
+        // The log must name the build that replies, so that the members can tell on which builds a step must fail. A
+        // hand-written state machine has no failed steps.
         let is_replier = self.count.as_ref().is_none_or(|count| count.verdicts.is_replier(self.checks.build));
-        !self.is_withdrawn() && !self.is_undecided() && (is_replier || !self.is_typed())
+        let may_build_reply = is_replier || !self.is_typed();
+
+        may_show_state && may_build_reply
     }
 
     /// Returns whether the state must not be shown yet, because a failure awaits its verdict.
@@ -96,18 +108,20 @@ impl<M: StateMachine> Replica<M> {
         let is_overdue =
             self.undecided.first().is_some_and(|first| self.monitor.failures.is_overdue(first.step));
         let is_unseen =
-            |count: &Count| !self.undecided.iter().any(|it| count.verdicts.may_be_acknowledged(it));
+            |count: &Count| !self.undecided.iter().any(|failure| count.verdicts.may_be_acknowledged(failure));
+        let may_store_undecided =
+            is_overdue && self.adapter.kind().is_on_disk() && self.count.as_ref().is_some_and(is_unseen);
 
-        self.is_undecided()
-            && !(is_overdue && self.adapter.kind().is_on_disk() && self.count.as_ref().is_some_and(is_unseen))
+        self.is_undecided() && !may_store_undecided
     }
 
-    /// Lets the events and the callers go on that no longer wait for a verdict.
+    /// Releases the events and the callers that no longer wait for a verdict.
     pub(super) fn release_decided(&self) {
-        let is_waiting = !self.undecided.is_empty() || self.broken_at.is_some();
         if self.is_undecided() && self.broken_at.is_none() && !self.is_withdrawn() {
             self.adapter.release_events(self.machine(), self.undecided.first().map(|first| first.step));
         }
+
+        let is_waiting = !self.undecided.is_empty() || self.broken_at.is_some();
         self.monitor.failures.are_undecided.set(is_waiting && !self.is_withdrawn());
     }
 
@@ -117,8 +131,10 @@ impl<M: StateMachine> Replica<M> {
         let failures = &self.monitor.failures;
         failures.is_state_broken.set(false);
 
-        // Otherwise the snapshot comes from a peer, and includes the step.
-        let is_rebuild = self.broken_at.take().is_some_and(|at| self.monitor.changed_at() < at.0);
+        // A rebuild starts from a snapshot that precedes the broken step. One that includes the step comes from a peer.
+        let broken_at = self.broken_at.take();
+        let is_rebuild = broken_at.is_some_and(|at| self.monitor.changed_at() < at.0);
+
         self.rebuilds_until = is_rebuild.then_some(last);
         if !is_rebuild {
             failures.forget_undecided();
@@ -128,7 +144,8 @@ impl<M: StateMachine> Replica<M> {
 
     /// Ends the rebuild if it has reached `index`.
     pub(super) fn finish_rebuild(&mut self, index: Index) {
-        if self.rebuilds_until.take_if(|until| *until <= index).is_some() {
+        if self.rebuilds_until.is_some_and(|until| until <= index) {
+            self.rebuilds_until = None;
             self.publish_variants();
             self.publish(index);
         }

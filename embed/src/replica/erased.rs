@@ -194,11 +194,15 @@ impl<S: Replicate> AnyAdapter<S::Machine> for PhantomData<fn(S)> {
     }
 
     fn report_gap(&self, machine: &S::Machine) {
-        S::PrivateAdapter::sinks(machine).inspect(|sinks| sinks.0.report_gap());
+        if let Some(sinks) = S::PrivateAdapter::sinks(machine) {
+            sinks.0.report_gap();
+        }
     }
 
     fn release_events(&self, machine: &S::Machine, undecided: Option<Step>) {
-        S::PrivateAdapter::sinks(machine).inspect(|sinks| sinks.0.release(undecided));
+        if let Some(sinks) = S::PrivateAdapter::sinks(machine) {
+            sinks.0.release(undecided);
+        }
     }
 
     fn configure(&self, machine: &mut S::Machine, formats: Formats, settings: Settings) {

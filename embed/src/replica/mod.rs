@@ -69,7 +69,7 @@ pub struct Replica<M> {
     recorded: Option<Recorded>,
     /// The part of the initial state that has been applied.
     pieces: Vec<u8>,
-    /// `None` before the gate.
+    /// `None` before the gate: the entry from which states are confirmed in the log (decision 51).
     count: Option<Count>,
     releases: Releases,
 
@@ -166,9 +166,11 @@ impl<M: StateMachine> Replica<M> {
             broken_at: None,
             rebuilds_until: None,
         };
+
         if matches!(S::PrivateAdapter::KIND, StateKind::Memory { .. }) {
             replica.monitor.origin.set(replica.freeze_unchecked());
         }
+
         replica.resume().map_err(|error| match error.downcast::<Stopped>() {
             Ok(stopped) => Error::Stopped(*stopped),
             Err(error) => Error::Start(format!("cannot read the state's checkpoint: {error}")),
@@ -180,9 +182,13 @@ impl<M: StateMachine> Replica<M> {
     /// Sets the node's checks, and the hash that its previous run has recorded for the replay.
     pub(crate) fn with_checks(mut self, checks: Checks, hash: Option<RecordedHash>) -> Self {
         self.checks = checks;
-        self.monitor.is_withdrawn.set(checks.enforces && self.monitor.standing().departure.is_some());
+        let is_withdrawn = checks.enforces && self.monitor.standing().departure.is_some();
+        self.monitor.is_withdrawn.set(is_withdrawn);
+
+        // The replay passes only the entries after the checkpoint.
         self.expected = hash.filter(|hash| hash.index > self.applied().index.0);
         self.monitor.set_replaying(self.expected.is_some());
+
         self.publish(Index(1));
         self
     }
@@ -199,8 +205,12 @@ impl<M: StateMachine> Replica<M> {
         let hash = self.whole_hash();
         let mut hashed = self.monitor.hashed();
         hashed.took = began.elapsed();
+
         // A hand-written state machine has no versions, so it may change its hash between releases.
-        if let Some((last, hash)) = self.last.zip(hash).filter(|_| self.is_typed()) {
+        if let Some(last) = self.last
+            && let Some(hash) = hash
+            && self.is_typed()
+        {
             hashed.recorded_hash = Some(RecordedHash { index: last.index.0, term: last.term.0, hash });
         }
         hash
@@ -232,13 +242,15 @@ impl<M: StateMachine> Replica<M> {
 
     /// Passes on what follows from the member list and the version, as of `index`.
     fn publish(&mut self, index: Index) {
-        // Its state is going to be replaced or chosen, whatever the verdicts are.
+        // A withdrawn state is going to be replaced or chosen, whatever the verdicts are.
         if self.is_withdrawn() {
             self.undecided.clear();
         }
 
         let version = self.version();
         let is_out_of_space = self.count.as_ref().is_some_and(|count| count.full_voters().next().is_some());
+
+        // A rebuild applies old entries again, which the node must not see.
         if self.rebuilds_until.is_none() {
             self.monitor.is_out_of_space.set(is_out_of_space);
             self.monitor.publish(index, version, self.all_run_this_protocol());
@@ -258,25 +270,42 @@ impl<M: StateMachine> Replica<M> {
         self.monitor.applied.notify_waiters();
         self.give_up_if_damaged();
         self.finish_rebuild(id.index);
+
         if !self.pieces.is_empty() && !self.takes_initial_state() {
             self.pieces = Vec::new();
         }
-        let Some(expected) = self.expected.take_if(|expected| expected.index <= id.index.0) else {
-            return;
-        };
-        let RecordedHash { index, term, hash } = expected;
-        // Otherwise a snapshot has skipped the entry, or the store is an older copy that never had it.
-        let is_the_entry = (index, term) == (id.index.0, id.term.0) && self.monitor.is_replaying();
-        let differs = || self.whole_hash().is_some_and(|ours| ours != hash);
-        if is_the_entry && self.apply_error().is_none() && differs() && !self.has_arbitrary_hash() {
+
+        if let Some(expected) = self.expected
+            && expected.index <= id.index.0
+        {
+            self.expected = None;
+            self.verify_replay(id, expected);
+        }
+    }
+
+    /// Ends the replay, which has reached or passed the recorded hash with the entry `id`. Stops the node instead if
+    /// the state differs from the recorded one (decision 41).
+    fn verify_replay(&self, id: LogId, expected: RecordedHash) {
+        // It is another entry if a snapshot has skipped that one, or the store is an older copy that never had it.
+        let is_recorded_entry = expected.index == id.index.0 && expected.term == id.term.0;
+        let has_changed = is_recorded_entry
+            && self.monitor.is_replaying()
+            && self.apply_error().is_none()
+            && self.whole_hash().is_some_and(|own| own != expected.hash)
+            && !self.has_arbitrary_hash();
+
+        if has_changed {
             let changed = Stopped::StateChanged { index: Some(id.index), part: None };
+
             // The hash may be that of a corrupt state. The comparison with the other members then decides.
             let asks_peers = self.checks.adopts && self.members.members.len() > 1;
             if self.checks.enforces && !asks_peers {
-                return self.monitor.fail(changed);
+                self.monitor.fail(changed);
+                return;
             }
             error!("{changed}");
         }
+
         self.monitor.set_replaying(false);
     }
 
@@ -294,11 +323,14 @@ impl<M: StateMachine> Replica<M> {
     fn update(&mut self, entry: &Entry, update: &[u8]) -> Result<Receipt, MembershipError> {
         let mut update =
             Update::decode(update).map_err(|error| MembershipError::Invalid(error.to_string()))?;
-        if update.term != 0 && update.term != entry.id.term.0 {
+
+        // A deposed leader must not reject what its successor has done (decision 19).
+        let is_from_deposed_leader = update.term != 0 && update.term != entry.id.term.0;
+        if is_from_deposed_leader {
             return Err(MembershipError::Invalid(format!("the leader of term {} was deposed", update.term)));
         }
 
-        // Raft would promote the node as soon as it has the log, whatever it has computed from that.
+        // With `Add`, Raft would promote the node as soon as it has the log, whatever it has computed from that.
         if let Some(Change::Request(request)) = &mut update.change
             && request.kind() == Kind::Add
             && self.count.is_some()
@@ -337,6 +369,7 @@ impl<M: StateMachine> Replica<M> {
         } else {
             self.apply_session(entry, runner)
         };
+
         self.applied_entry(entry.id);
         reply
     }
@@ -353,8 +386,9 @@ impl<M: StateMachine> Replica<M> {
             Some(runner) => self.sessions.apply_with(entry, |machine, entry| runner.apply(machine, entry)),
             None => self.sessions.apply(entry),
         };
-        let is_idle = matches!(reply, sessions::Reply::Registered { .. })
-            || self.monitor.stopwatch.idle_ticks() > idle_ticks;
+
+        let is_registration = matches!(reply, sessions::Reply::Registered { .. });
+        let is_idle = is_registration || self.monitor.stopwatch.idle_ticks() > idle_ticks;
         if !is_idle {
             self.changed(entry.id.index, entry.payload.len() + ENTRY_OVERHEAD);
         }
@@ -362,7 +396,7 @@ impl<M: StateMachine> Replica<M> {
         self.give_up_after_error(entry.id.index);
 
         // A registration shows nothing of the state.
-        let may_reply = self.may_reply() || matches!(reply, sessions::Reply::Registered { .. });
+        let may_reply = self.may_reply() || is_registration;
         if may_reply { ReplicaReply::Session(reply) } else { ReplicaReply::Withheld }
     }
 
@@ -382,9 +416,15 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     }
 
     fn apply_error(&self) -> Option<StateError> {
-        let fault = self.monitor.fault().map(|fault| fault.clone().into());
-        let of_sessions = || self.sessions.apply_error().filter(|_| !self.has_given_up);
-        fault.or_else(|| self.error.as_deref().map(StateError::from)).or_else(of_sessions)
+        if let Some(fault) = self.monitor.fault() {
+            return Some(fault.clone().into());
+        }
+        if let Some(error) = self.error.as_deref() {
+            return Some(error.into());
+        }
+
+        // An error no longer matters in a state that is going to be replaced.
+        self.sessions.apply_error().filter(|_| !self.has_given_up)
     }
 
     fn is_brief(&self, entry: &Entry) -> bool {
@@ -448,6 +488,7 @@ impl<M: StateMachine> StateMachine for Replica<M> {
         if self.has_given_up {
             return None;
         }
+
         let state = if self.count.is_some() { self.current_hash()?.contents } else { self.record_hash()? };
         let members = u64::from(crc32c::crc32c(&self.members.encode_to_vec()));
         if self.all_run_this_protocol() {
@@ -462,7 +503,8 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     fn is_hash_due(&self, entry: &Entry, scheduled: bool) -> bool {
         let is_comparable = !self.monitor.is_replaying() && !self.has_given_up && !self.is_undecided();
         let scheduled = scheduled && !self.skips_scheduled_hashes();
-        (scheduled || entry.id.index == self.compare_at) && is_comparable
+        let is_due = scheduled || entry.id.index == self.compare_at;
+        is_due && is_comparable
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
@@ -471,11 +513,16 @@ impl<M: StateMachine> StateMachine for Replica<M> {
 
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
         let mut state = Counted { source: state, monitor: self.monitor.clone() };
-        let is_whole = self.restore_all(&mut state).inspect_err(|error| {
-            if let Some(reason) = error.downcast_ref::<Stopped>() {
-                self.monitor.fail(reason.clone());
+        let is_whole = match self.restore_all(&mut state) {
+            Ok(is_whole) => is_whole,
+            Err(error) => {
+                if let Some(reason) = error.downcast_ref::<Stopped>() {
+                    self.monitor.fail(reason.clone());
+                }
+                return Err(error);
             }
-        })?;
+        };
+
         let before = self.last.take().map_or(Index(0), |last| last.index);
         let is_rebuild = self.follow_restore(before);
         if is_whole {
@@ -491,6 +538,7 @@ impl<M: StateMachine> StateMachine for Replica<M> {
         if self.members.cluster != 0 {
             self.monitor.origin.set(None);
         }
+
         self.publish(before.plus(1));
         self.monitor.applied.notify_waiters();
         Ok(())
@@ -525,7 +573,8 @@ impl<M: StateMachine> Registry for Replica<M> {
         }
 
         let excludes_first = self.recorded.is_some() || self.all_run_this_protocol();
-        if (joiner.is_first() && excludes_first) || joiner.protocol < self.required_protocol() {
+        let is_excluded = joiner.is_first() && excludes_first;
+        if is_excluded || joiner.protocol < self.required_protocol() {
             return Err(
                 "the cluster's data needs a newer release of quorate than this node's; upgrade it".into()
             );
@@ -600,6 +649,7 @@ impl TryFrom<Bytes> for ReplicaReply {
             [MEMBERS, reply @ ..] => reply,
             _ => return Ok(Self::Session(bytes.try_into()?)),
         };
+
         let MembersReply { receipt, code, detail } = MembersReply::decode(reply)?;
         Ok(Self::Members(receipt.ok_or_else(|| MembershipError::from_code(code, detail))))
     }

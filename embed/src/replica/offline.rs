@@ -59,7 +59,8 @@ impl<M: StateMachine> Replica<M> {
     /// Returns how long the last entry has hashed the state.
     pub(crate) fn take_hash_time(&self) -> Duration {
         let mut hashed = self.monitor.hashed();
-        hashed.compared.take().map_or(Duration::ZERO, |_| hashed.took)
+        let compared = hashed.compared.take();
+        if compared.is_some() { hashed.took } else { Duration::ZERO }
     }
 
     /// Returns the envelope that `entry` has for the state's clock.
@@ -85,6 +86,7 @@ impl<M: StateMachine> Replica<M> {
             *matched = standing.matched.max(*matched);
             return None;
         };
+
         let index = departure.index;
         Some(match departure.cause {
             Cause::Choice => format!(

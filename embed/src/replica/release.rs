@@ -46,7 +46,8 @@ impl Release {
 
     /// Returns what all members support, or `None` if one has not started yet.
     pub(super) fn of_all(list: &MemberList) -> Option<Self> {
-        Self::of_started(list).filter(|_| list.members.iter().all(|member| member.version > 0))
+        let have_all_started = list.members.iter().all(|member| member.version > 0);
+        if have_all_started { Self::of_started(list) } else { None }
     }
 }
 

@@ -71,12 +71,14 @@ impl<M: StateMachine> Replica<M> {
                 return Some(Box::new(Postponed("copying the state has panicked")));
             }
         };
+
         if self.is_unverified() {
             return Some(Box::new(Postponed("the replay of the log has not been verified yet")));
         }
         if !self.pieces.is_empty() {
             return Some(Box::new(Postponed("the initial state is still being replicated")));
         }
+
         Some(Box::new(FrozenReplica { head: self.head(), sessions, monitor: Arc::downgrade(&self.monitor) }))
     }
 
@@ -93,7 +95,8 @@ impl<M: StateMachine> Replica<M> {
     /// Returns whether the application's state was restored too.
     pub(super) fn restore_all(&mut self, state: &mut dyn Source) -> Result<bool, StateError> {
         self.read_head(state)?;
-        let is_overruled = self.monitor.standing().departure.is_some_and(|it| it.cause.is_outcome());
+        let is_overruled =
+            self.monitor.standing().departure.is_some_and(|departure| departure.cause.is_outcome());
 
         match self.sessions.restore(state) {
             // Most members may be in this position, and the one that has overruled them needs their votes.
@@ -114,23 +117,10 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
+    /// Restores the [`Head`], and checks that this release can continue from it.
     pub(super) fn read_head(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
-        let mut header = [0; 5];
-        let complete = state.read(&mut header)? == header.len();
-        if SnapshotInfo::MARKER.starts_with(&header) {
-            return Err(
-                "it is only a marker, and the state is in the directory `state` of the node that wrote it; \
-                start that node with `start_tables` or `start_engine`"
-                    .into(),
-            );
-        }
-        let [magic @ .., version] = header;
-        if !complete || magic != *SNAPSHOT_MAGIC {
-            return Err("not a snapshot of a `quorate::Node`".into());
-        }
-        if !(1..=3).contains(&version) {
-            return Err(format!("unknown snapshot version {version}; this release supports 1 to 3").into());
-        }
+        let version = read_header(state)?;
+
         let members = read_message(state)?.filter(MemberList::is_valid);
         self.members = members.ok_or("the snapshot's member list is damaged")?;
         self.recorded = match version {
@@ -141,6 +131,7 @@ impl<M: StateMachine> Replica<M> {
             1 | 2 => Gated::default(),
             _ => read_message(state)?.ok_or("the snapshot's record of confirmations is damaged")?,
         };
+
         self.count = gated.count;
         self.releases = gated.releases;
         self.undecided = gated.undecided;
@@ -150,7 +141,9 @@ impl<M: StateMachine> Replica<M> {
             return Err("the snapshot needs a newer release of quorate; upgrade this node".into());
         }
         self.check_application()?;
-        let (cluster, release) = (self.version(), self.release().app);
+
+        let cluster = self.version();
+        let release = self.release().app;
         if cluster > release {
             return Err(Stopped::Outdated { cluster, release }.into());
         }
@@ -161,16 +154,42 @@ impl<M: StateMachine> Replica<M> {
     }
 }
 
+/// Reads the magic bytes and the version byte. Returns the version, if this release supports it.
+fn read_header(state: &mut dyn Source) -> Result<u8, StateError> {
+    let mut header = [0; 5];
+    let complete = state.read(&mut header)? == header.len();
+    if SnapshotInfo::MARKER.starts_with(&header) {
+        return Err(
+            "it is only a marker, and the state is in the directory `state` of the node that wrote it; \
+            start that node with `start_tables` or `start_engine`"
+                .into(),
+        );
+    }
+
+    let [magic @ .., version] = header;
+    if !complete || magic != *SNAPSHOT_MAGIC {
+        return Err("not a snapshot of a `quorate::Node`".into());
+    }
+    if !(1..=3).contains(&version) {
+        return Err(format!("unknown snapshot version {version}; this release supports 1 to 3").into());
+    }
+    Ok(version)
+}
+
 /// Returns `None` if the message is damaged.
 pub(super) fn read_message<T: Message + Default>(state: &mut dyn Source) -> Result<Option<T>, StateError> {
     let mut length = [0; 4];
     if state.read(&mut length)? < length.len() {
         return Ok(None);
     }
+
     let length = u32::from_le_bytes(length);
     let mut bytes = vec![0; length.min(MAX_MESSAGE_BYTES) as usize];
     let complete = state.read(&mut bytes)? == length as usize;
-    Ok(T::decode(&*bytes).ok().filter(|_| complete))
+    if !complete {
+        return Ok(None);
+    }
+    Ok(T::decode(&*bytes).ok())
 }
 
 impl Head {
@@ -180,6 +199,7 @@ impl Head {
             Some(Recorded { protocol: 0, .. }) => 2,
             Some(_) => 3,
         };
+
         out.put(SNAPSHOT_MAGIC)?;
         out.put(&[version])?;
         write_message(&self.members, out)?;
@@ -215,7 +235,11 @@ struct Watched<'a> {
 
 impl Sink for Watched<'_> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), StateError> {
-        self.out.put(bytes).inspect_err(|_| self.has_failed = true)
+        let result = self.out.put(bytes);
+        if result.is_err() {
+            self.has_failed = true;
+        }
+        result
     }
 }
 
@@ -227,7 +251,10 @@ impl Frozen for FrozenReplica {
         let written = catch(|| self.sessions.write(&mut out));
         let written = written.unwrap_or_else(|panic| Err(format!("serializing the state {panic}").into()));
 
-        if let Some(monitor) = self.monitor.upgrade().filter(|_| !out.has_failed) {
+        // A failure of the sink says nothing about whether the state can be serialized.
+        if let Some(monitor) = self.monitor.upgrade()
+            && !out.has_failed
+        {
             monitor.problems.judge_serialization("snapshot", NOT_WRITTEN, written.as_ref().err());
         }
         written

@@ -56,7 +56,9 @@ impl Releases {
 
     /// Returns whether a member that is not absent leaves switches to the operator.
     pub(super) fn is_manual(&self, members: &MemberList) -> bool {
-        self.announcements.iter().any(|it| it.is_manual && !members.absent.contains(&it.node))
+        self.announcements
+            .iter()
+            .any(|announcement| announcement.is_manual && !members.absent.contains(&announcement.node))
     }
 }
 
@@ -70,21 +72,32 @@ impl<M: StateMachine> Replica<M> {
     ) -> Option<Announcement> {
         let application = self.names.application.clone();
         let own = Announcement { node: node.0, offers, is_manual, application, variants: self.names.paths() };
-        (self.count.is_some() && self.is_typed() && self.releases.of(node.0) != Some(&own)).then_some(own)
+
+        let is_known = self.releases.of(node.0) == Some(&own);
+        let is_due = self.count.is_some() && self.is_typed() && !is_known;
+        is_due.then_some(own)
     }
 
     pub(super) fn announce(&mut self, announcement: Announcement) {
         let version = self.version();
         let Releases { application, announcements, variants_of_version } = &mut self.releases;
-        let member = self.members.members.iter().find(|member| member.id == announcement.node);
+        let Some(member) = self.members.members.iter().find(|member| member.id == announcement.node) else {
+            return;
+        };
+
+        // A cluster belongs to the application whose names it has recorded.
         let is_foreign =
             application.as_ref().is_some_and(|bound| announcement.application.is_foreign_to(bound));
-        let Some(member) = member.filter(|_| self.count.is_some() && !is_foreign) else { return };
+        if self.count.is_none() || is_foreign {
+            return;
+        }
 
         if Release::unpack(member.version).app <= version {
             variants_of_version.clone_from(&announcement.variants);
         }
-        application.get_or_insert_with(|| announcement.application.clone());
+        if application.is_none() {
+            *application = Some(announcement.application.clone());
+        }
         announcements.retain(|earlier| earlier.node != announcement.node);
         announcements.push(announcement);
 
@@ -109,16 +122,27 @@ impl<M: StateMachine> Replica<M> {
         if self.rebuilds_until.is_some() {
             return;
         }
-        let present =
-            self.releases.announcements.iter().filter(|member| !self.members.absent.contains(&member.node));
-        let members = present.map(|member| (Some(NodeId(member.node)), &member.variants));
-        let previous =
-            (self.release().app > self.version()).then_some((None, &self.releases.variants_of_version));
 
-        let unknown = members.chain(previous).flat_map(|(member, known)| {
-            self.names.unknown_to(known).into_iter().map(move |variant| (member, variant))
-        });
-        self.monitor.set_unknown_variants(unknown.collect());
+        // Each variant is paired with the member that lacks it.
+        let mut unknown = Vec::new();
+        for announcement in &self.releases.announcements {
+            if self.members.absent.contains(&announcement.node) {
+                continue;
+            }
+            for variant in self.names.unknown_to(&announcement.variants) {
+                unknown.push((Some(NodeId(announcement.node)), variant));
+            }
+        }
+
+        // Until the switch, a rollback can return to the previous release.
+        let is_switch_pending = self.release().app > self.version();
+        if is_switch_pending {
+            for variant in self.names.unknown_to(&self.releases.variants_of_version) {
+                unknown.push((None, variant));
+            }
+        }
+
+        self.monitor.set_unknown_variants(unknown);
     }
 
     /// Returns the version that each member runs and has rehearsed. A node that is still joining may never succeed, and an
@@ -139,22 +163,26 @@ impl<M: StateMachine> Replica<M> {
     }
 
     pub(super) fn hold_for_switch(&mut self, entry: LogId, envelope: Option<Envelope>, node: u64) {
-        if self.current_hold().is_none()
+        let may_hold = self.current_hold().is_none()
             && self.offered_version().is_some()
-            && self.releases.of(node).is_some()
-        {
-            let envelope = envelope.map(|envelope| envelope.seal(&[]).into()).unwrap_or_default();
-            self.hold(Hold { index: entry.index.0, term: entry.term.0, node, envelope, ..Hold::default() });
+            && self.releases.of(node).is_some();
+        if !may_hold {
+            return;
         }
+
+        let envelope = envelope.map(|envelope| envelope.seal(&[]).into()).unwrap_or_default();
+        self.hold(Hold { index: entry.index.0, term: entry.term.0, node, envelope, ..Hold::default() });
     }
 
     /// Returns why the switch to `version` would fail. During a hold, it tries exactly what [`Replica::end_hold`] does.
     /// Otherwise the time comes from `envelope`.
     pub(super) fn rehearse(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String> {
         let hold = self.current_hold().filter(|hold| !hold.keeps_state);
+        let switch = self.switch_to(version, hold, envelope);
 
-        // During a hold, commands are waiting.
-        self.adapter.rehearse(self.machine(), self.switch_to(version, hold, envelope), hold.is_none())
+        // During a hold, commands are waiting, so the migration runs only once.
+        let runs_twice = hold.is_none();
+        self.adapter.rehearse(self.machine(), switch, runs_twice)
     }
 
     /// Begins a check of this release. Its types are those of the state after its own migration.
@@ -169,7 +197,10 @@ impl<M: StateMachine> Replica<M> {
     }
 
     fn switch_to(&self, version: u32, hold: Option<&Hold>, envelope: Option<Envelope>) -> Switch {
-        let (entry, envelope) = hold.map_or((self.last.unwrap_or(LogId::ZERO), envelope), position_of);
+        let (entry, envelope) = match hold {
+            Some(hold) => position_of(hold),
+            None => (self.last.unwrap_or(LogId::ZERO), envelope),
+        };
         Switch {
             entry,
             envelope,
@@ -179,6 +210,7 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
+    /// Ends the hold, and switches the version if the entry asks for that and it is still possible.
     pub(super) fn end_hold(
         &mut self,
         index: Index,
@@ -191,18 +223,23 @@ impl<M: StateMachine> Replica<M> {
         let Some(hold) = count.hold.clone().filter(|current| current.index == hold) else { return };
         count.release();
 
+        // The rehearsal vouches only for the confirmed state at the hold.
         let is_confirmed = count.confirmed.index >= hold.index;
         if !is_offered || !is_confirmed || hold.keeps_state {
             return;
         }
+
+        // Every node snapshots and drops its log, so that no replica needs the old commands again.
         count.obsolete = index.0;
 
         let (entry, envelope) = position_of(&hold);
         self.migrate(index, entry, envelope, switch_to, runner);
+
         let holder = self.releases.of(hold.node).cloned();
         self.releases.application = holder.as_ref().map(|holder| holder.application.clone());
         self.releases.variants_of_version = holder.map(|holder| holder.variants).unwrap_or_default();
         self.publish_variants();
+
         self.changed(index, 0);
         self.compare(index);
     }
