@@ -63,6 +63,7 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         if let Some(refusal) = format::refusal_in(&reply) {
             return Err(Error::Encode(refusal));
         }
+
         match Declined::in_reply(&reply) {
             Some(Declined::Conflict(what)) => Err(Error::Conflict(what)),
             Some(Declined::NoSpace) => Err(Error::NoSpace),
@@ -122,8 +123,10 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         in_memory: &mut Keys,
         work: impl FnOnce(&mut dyn KeyStore) -> Result<T, StateError>,
     ) -> Result<T, String> {
-        let keys =
-            opened.engine.managed_mut().map_or(in_memory as &mut dyn KeyStore, |managed| managed.keys());
+        let keys: &mut dyn KeyStore = match opened.engine.managed_mut() {
+            Some(managed) => managed.keys(),
+            None => in_memory,
+        };
         work(keys).map_err(|error| opened.dir.fail(&error).to_string())
     }
 
@@ -132,11 +135,13 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         look: impl FnOnce(&E::View, &dyn Fn() -> Option<u64>),
     ) -> Result<(), String> {
         let Opened { engine, dir, .. } = opened;
-        let looked = E::run_read(engine.view(), |view| look(view, &|| Some(engine.state_hash())));
-        looked.map_err(|error| match error.is::<Rejected>() {
-            true => error.to_string(),
-            false => dir.fail(&error).to_string(),
-        })
+        let result = E::run_read(engine.view(), |view| look(view, &|| Some(engine.state_hash())));
+
+        match result {
+            Ok(()) => Ok(()),
+            Err(error) if error.is::<Rejected>() => Err(error.to_string()),
+            Err(error) => Err(dir.fail(&error).to_string()),
+        }
     }
 
     fn switch_version(machine: &mut DiskMachine<E>, switch: Switch) {
@@ -145,14 +150,16 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
     }
 
     fn rehearse(machine: &DiskMachine<E>, switch: Switch, twice: bool) -> Result<(), String> {
+        // Without a copy to migrate, only the timers can be checked.
         let Some(mut copy) = machine.opened.scratch() else {
             return rehearsal::check_timers::<OnDisk<E>>(&machine.executor.timeline, true);
         };
         rehearsal::migrate::<OnDisk<E>>(&machine.executor, &mut copy, switch.clone())?;
 
-        let second = twice.then(|| machine.opened.scratch()).flatten();
-        second
-            .map_or(Ok(()), |second| rehearsal::repeat::<OnDisk<E>>(&machine.executor, second, switch, &copy))
+        if twice && let Some(second) = machine.opened.scratch() {
+            rehearsal::repeat::<OnDisk<E>>(&machine.executor, second, switch, &copy)?;
+        }
+        Ok(())
     }
 
     fn check_timers(machine: &DiskMachine<E>) -> Result<(), String> {

@@ -31,7 +31,10 @@ impl EngineDir {
     /// Returns `None` if the job has panicked, or the runtime was shut down.
     async fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let (sender, result) = oneshot::channel();
-        self.files.spawn(Box::new(move || drop(sender.send(job()))));
+        self.files.spawn(Box::new(move || {
+            let output = job();
+            let _cancelled = sender.send(output);
+        }));
         result.await.ok()
     }
 }
@@ -54,6 +57,7 @@ impl<E: Engine> DiskMachine<E> {
                 let _held_until_the_end = permit;
                 run_read::<E, R>(&job_dir, &view, read)
             };
+
             let result = dir.run(job).await;
             result.unwrap_or_else(|| Err(Error::Unavailable("the node's runtime was shut down".into())))
         })
@@ -68,7 +72,9 @@ impl<E: Engine> DiskMachine<E> {
             let Some(job) = job else { return };
             match dir.run(job).await {
                 Some(Ok(damage)) => dir.note_idle_damage(damage),
-                Some(Err(error)) => drop(dir.fail(&error)),
+                Some(Err(error)) => {
+                    dir.fail(&error);
+                }
                 None => {}
             }
         }))
@@ -77,7 +83,8 @@ impl<E: Engine> DiskMachine<E> {
     /// See [`Adapter::check_release`](crate::state::Adapter::check_release).
     pub(super) fn check_release(&self, check: Check, switch: Option<Switch>) -> Option<BoxFuture<Verdict>> {
         let managed = self.opened.engine.managed()?;
-        if !matches!(check, Check::RecentSteps) && !managed.declares_tables() {
+        let needs_declared_tables = !matches!(check, Check::RecentSteps);
+        if needs_declared_tables && !managed.declares_tables() {
             return None;
         }
 
@@ -91,8 +98,8 @@ impl<E: Engine> DiskMachine<E> {
             let is_cancelled = cancel.0.clone();
             let job = move || {
                 let run = |copy: &mut Opened<E>, check| {
-                    let managed = copy.engine.managed_mut();
-                    managed.map_or(Ok(()), |managed| managed.check(check, is_cancelled.clone()))
+                    let Some(managed) = copy.engine.managed_mut() else { return Ok(()) };
+                    managed.check(check, is_cancelled.clone())
                 };
                 let Some(switch) = switch else { return run(&mut current, check) };
 
@@ -122,13 +129,22 @@ impl<E: Engine> DiskMachine<E> {
 }
 
 fn run_read<E: Engine, R>(dir: &EngineDir, view: &E::View, read: impl FnOnce(&E::View) -> R) -> Result<R> {
-    let result = catch_unwind(AssertUnwindSafe(|| E::run_read(view, read))).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-        Error::Refused(format!("the read panicked: {}", text.unwrap_or("no message")))
-    });
-    result?.map_err(|error| match error.downcast_ref() {
-        Some(Rejected::Closed) => Error::Unavailable(error.to_string()),
-        Some(_) => Error::Refused(error.to_string()),
-        None => dir.fail_read(&error),
-    })
+    let result = match catch_unwind(AssertUnwindSafe(|| E::run_read(view, read))) {
+        Ok(result) => result,
+        Err(panic) => {
+            let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
+            return Err(Error::Refused(format!("the read panicked: {}", text.unwrap_or("no message"))));
+        }
+    };
+
+    let error = match result {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+    match error.downcast_ref() {
+        Some(Rejected::Closed) => Err(Error::Unavailable(error.to_string())),
+        Some(_) => Err(Error::Refused(error.to_string())),
+        // Any other error is a fault of the database.
+        None => Err(dir.fail_read(&error)),
+    }
 }

@@ -116,11 +116,13 @@ pub(super) async fn open<E: Engine>(
 ) -> Result<(Opened<E>, Saved)> {
     let files = context.disk.state().ok_or_else(|| Error::Config("this disk cannot hold a state".into()))?;
     let dir = EngineDir::new(files.clone(), context.identities.first().copied(), monitor);
+
     let (sender, opened) = oneshot::channel();
     files.spawn(Box::new(move || {
         let result = dir.open(&context.identities, &*open);
         let _cancelled = sender.send(result);
     }));
+
     let opened = opened.await.unwrap_or_else(|_| Err("opening it has panicked".into()));
     opened.map_err(|error| Error::Start(format!("{}: {error}", files.path().display())))
 }
@@ -136,37 +138,13 @@ impl EngineDir {
         })
     }
 
+    /// Opens the engine. If its files are unfinished or damaged, it starts again from an empty directory.
     pub(super) fn open<E: Engine>(
         self: Arc<Self>,
         identities: &[Identity],
         open: &impl Fn(&Arc<dyn StateDir>) -> Result<E, StateError>,
     ) -> Result<(Opened<E>, Saved), StateError> {
-        let attempt = || {
-            let lock: Arc<dyn Any + Send + Sync> = self.files.lock()?.into();
-            let names = self.files.list()?;
-            if names.iter().any(|name| name == UNFINISHED) {
-                self.files.discard(false)?;
-                return Ok(None);
-            }
-            if names.iter().any(|name| name == DAMAGED) {
-                return Err(Damaged("the node has stopped because of that".into()).into());
-            }
-            let is_unfinished = names.is_empty();
-            if is_unfinished {
-                self.files.open(UNFINISHED)?;
-            }
-            let engine = open(&self.files)?;
-            self.is_managed.set(engine.managed().is_some());
-            let saved = match engine.checkpoint_data()? {
-                Some(data) => decode(&data, identities)?,
-                None if !is_unfinished => {
-                    return Err(Damaged("it has files, but no checkpoint".into()).into());
-                }
-                None => Saved { at: LogId::ZERO, timeline: Timeline::NEW, wrappers: Bytes::new() },
-            };
-            Ok::<_, StateError>(Some((Opened { engine, dir: self.clone(), is_unfinished, lock }, saved)))
-        };
-        match attempt() {
+        match self.try_open(identities, open) {
             Ok(Some(opened)) => return Ok(opened),
             Ok(None) => {}
             Err(error) if error.is::<Damaged>() => {
@@ -181,7 +159,46 @@ impl EngineDir {
             }
             Err(error) => return Err(error),
         }
-        attempt()?.ok_or_else(|| "it cannot be emptied".into())
+
+        let opened = self.try_open(identities, open)?;
+        opened.ok_or_else(|| "it cannot be emptied".into())
+    }
+
+    /// Returns `None` after discarding unfinished files.
+    fn try_open<E: Engine>(
+        self: &Arc<Self>,
+        identities: &[Identity],
+        open: &impl Fn(&Arc<dyn StateDir>) -> Result<E, StateError>,
+    ) -> Result<Option<(Opened<E>, Saved)>, StateError> {
+        let lock: Arc<dyn Any + Send + Sync> = self.files.lock()?.into();
+        let names = self.files.list()?;
+
+        // The creation of the database, or an import, was interrupted before its first checkpoint.
+        if names.iter().any(|name| name == UNFINISHED) {
+            self.files.discard(false)?;
+            return Ok(None);
+        }
+        if names.iter().any(|name| name == DAMAGED) {
+            return Err(Damaged("the node has stopped because of that".into()).into());
+        }
+
+        // A new database is marked before it is created, so that files without a checkpoint otherwise mean damage.
+        let is_unfinished = names.is_empty();
+        if is_unfinished {
+            self.files.open(UNFINISHED)?;
+        }
+        let engine = open(&self.files)?;
+        self.is_managed.set(engine.managed().is_some());
+
+        let saved = match engine.checkpoint_data()? {
+            Some(data) => decode(&data, identities)?,
+            None if is_unfinished => {
+                Saved { at: LogId::ZERO, timeline: Timeline::NEW, wrappers: Bytes::new() }
+            }
+            None => return Err(Damaged("it has files, but no checkpoint".into()).into()),
+        };
+        let opened = Opened { engine, dir: self.clone(), is_unfinished, lock };
+        Ok(Some((opened, saved)))
     }
 
     /// Returns the data of a checkpoint.
@@ -200,6 +217,7 @@ impl EngineDir {
             wrappers: wrappers.into(),
         };
         timeline.write(&mut record.timeline)?;
+
         let mut data = vec![FORMAT];
         record.encode(&mut data)?;
         data.extend(crc32c::crc32c(&data).to_le_bytes());
@@ -212,19 +230,10 @@ impl EngineDir {
         let dir = self.files.path().display().to_string();
 
         // Without the mark, a restart would go on from a checkpoint that may be missing.
-        let marked = is_damaged.then(|| self.files.open(DAMAGED));
-        match marked {
+        let mark = if is_damaged { Some(self.files.open(DAMAGED)) } else { None };
+        match mark {
             Some(Ok(_)) if self.can_repair() => {
-                if !self.monitor.is_damaged.get() {
-                    error!(
-                        "the state in {dir} is damaged: {error}. It is being replaced by a peer's; check the disk"
-                    );
-                    let what = format!("the state in {dir} was found damaged: {error}");
-                    self.monitor
-                        .problems
-                        .note("repair", Problem::new(ProblemKind::Damaged, what, "Check the disk"));
-                    self.monitor.report_damage();
-                }
+                self.begin_repair(&dir, error);
                 return repairing();
             }
             Some(Err(error)) => warn!(%error, "cannot mark the state as damaged"),
@@ -236,6 +245,18 @@ impl EngineDir {
         self.monitor.fail(reason.clone());
         self.monitor.must_stop.notify_one();
         reason.into()
+    }
+
+    /// Reports the damage and withdraws the state, unless that has already been done.
+    fn begin_repair(&self, dir: &str, error: &StateError) {
+        if self.monitor.is_damaged.get() {
+            return;
+        }
+
+        error!("the state in {dir} is damaged: {error}. It is being replaced by a peer's; check the disk");
+        let what = format!("the state in {dir} was found damaged: {error}");
+        self.monitor.problems.note("repair", Problem::new(ProblemKind::Damaged, what, "Check the disk"));
+        self.monitor.report_damage();
     }
 
     /// Like [`EngineDir::fail`], for a read or an export. Those change nothing, so the state stays right without the page.
@@ -267,7 +288,9 @@ impl EngineDir {
             "The node stops if it needs those rows. Check the disk, and restore a backup"
         };
         let problem = Problem::new(ProblemKind::Damaged, what, advice);
-        if !problems.list().contains(&problem) && !self.monitor.has_idle_damage.get() {
+
+        let is_known = problems.list().contains(&problem) || self.monitor.has_idle_damage.get();
+        if !is_known {
             error!("{problem}");
         }
         problems.set("idle", problem);
@@ -279,7 +302,8 @@ impl EngineDir {
 
     /// Clears the reports of damage, once a peer's state has taken the place of this one.
     pub(super) fn note_replaced(&self) -> Result<(), StateError> {
-        if self.files.list()?.iter().any(|name| name == DAMAGED) {
+        let is_marked = self.files.list()?.iter().any(|name| name == DAMAGED);
+        if is_marked {
             self.files.remove(DAMAGED)?;
         }
         self.monitor.is_damaged.set(false);
@@ -298,7 +322,7 @@ impl EngineDir {
     fn can_repair(&self) -> bool {
         let is_peer = |id: &u64| *id != self.owner.node.0;
         let has_peers =
-            self.monitor.standing().count.as_ref().is_some_and(|it| it.voters.iter().any(is_peer));
+            self.monitor.standing().count.as_ref().is_some_and(|count| count.voters.iter().any(is_peer));
         self.is_managed.get() && has_peers
     }
 }
@@ -308,9 +332,11 @@ fn repairing() -> Error {
 }
 
 fn decode(data: &[u8], identities: &[Identity]) -> Result<Saved, StateError> {
-    let checked =
-        data.split_last_chunk().filter(|(body, sum)| crc32c::crc32c(body) == u32::from_le_bytes(**sum));
-    let record = match checked.and_then(|(body, _)| body.split_first()) {
+    let verified_body = match data.split_last_chunk() {
+        Some((body, checksum)) if crc32c::crc32c(body) == u32::from_le_bytes(*checksum) => Some(body),
+        Some(_) | None => None,
+    };
+    let record = match verified_body.and_then(<[u8]>::split_first) {
         Some((&FORMAT, record)) => Record::decode(record)?,
         Some((format, _)) => {
             return Err(format!(
@@ -320,6 +346,7 @@ fn decode(data: &[u8], identities: &[Identity]) -> Result<Saved, StateError> {
         }
         None => return Err(Damaged("the checksum of its checkpoint is wrong".into()).into()),
     };
+
     let owner = Identity { cluster: record.cluster.into(), node: NodeId(record.node) };
     if !identities.contains(&owner) {
         return Err(format!(
@@ -328,6 +355,8 @@ fn decode(data: &[u8], identities: &[Identity]) -> Result<Saved, StateError> {
         )
         .into());
     }
+
     let at = LogId::new(Term(record.term), Index(record.index));
-    Ok(Saved { at, timeline: Timeline::read(&mut &record.timeline[..])?, wrappers: record.wrappers })
+    let timeline = Timeline::read(&mut &record.timeline[..])?;
+    Ok(Saved { at, timeline, wrappers: record.wrappers })
 }

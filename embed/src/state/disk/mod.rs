@@ -46,8 +46,10 @@ const HEADER: [u8; 2] = [ON_DISK, 1];
 pub struct DiskMachine<E> {
     opened: Opened<E>,
     pub(crate) executor: Executor,
-    /// The position and the wrappers' data of the checkpoint from which it started.
-    resumed: (LogId, Bytes),
+    /// The position of the checkpoint from which it started.
+    resumed_at: LogId,
+    /// The wrappers' data in that checkpoint.
+    resumed_wrappers: Bytes,
     /// The state may have changed since the last checkpoint began.
     is_dirty: bool,
 }
@@ -59,15 +61,17 @@ impl<E: Engine> DiskMachine<E> {
         open: Arc<impl Fn(&Arc<dyn StateDir>) -> Result<E, StateError> + Send + Sync + 'static>,
         sinks: Sinks<OnDisk<E>>,
     ) -> Result<Self, Error> {
-        Ok(Self::new(dir::open(context, sinks.monitor.clone(), open).await?, sinks))
+        let (opened, saved) = dir::open(context, sinks.monitor.clone(), open).await?;
+        Ok(Self::new(opened, saved, sinks))
     }
 
-    fn new((opened, saved): (Opened<E>, Saved), sinks: Sinks<OnDisk<E>>) -> Self {
+    fn new(opened: Opened<E>, saved: Saved, sinks: Sinks<OnDisk<E>>) -> Self {
         let mut executor = Executor::NEW;
         executor.connect(sinks);
         executor.restore::<OnDisk<E>>(saved.timeline);
 
-        let machine = Self { opened, executor, resumed: (saved.at, saved.wrappers), is_dirty: true };
+        let machine =
+            Self { opened, executor, resumed_at: saved.at, resumed_wrappers: saved.wrappers, is_dirty: true };
         machine.publish_usage();
         machine
     }
@@ -85,7 +89,9 @@ impl<E: Engine> DiskMachine<E> {
         open: &impl Fn(&Arc<dyn StateDir>) -> Result<E, StateError>,
         sinks: Sinks<OnDisk<E>>,
     ) -> Result<Self, StateError> {
-        Ok(Self::new(EngineDir::new(dir, None, sinks.monitor.clone()).open(identities, open)?, sinks))
+        let dir = EngineDir::new(dir, None, sinks.monitor.clone());
+        let (opened, saved) = dir.open(identities, open)?;
+        Ok(Self::new(opened, saved, sinks))
     }
 
     /// Lets `change` write to the engine outside any entry.
@@ -102,12 +108,15 @@ impl<E: Engine> DiskMachine<E> {
     ) -> Result<(), StateError> {
         rehearsal::check_timers::<OnDisk<E>>(&timeline, true)?;
 
+        // Tables keep the keys as rows, and any other engine leaves them in the timeline (decision 60).
         if let Some(managed) = self.opened.engine.managed_mut() {
-            for (key, remembered) in mem::replace(&mut timeline.keys, Keys::NONE).iter() {
+            let keys = mem::replace(&mut timeline.keys, Keys::NONE);
+            for (key, remembered) in keys.iter() {
                 let reply = convert(&remembered.reply)[..].into();
                 managed.keys().insert(*key, Remembered { reply, ..*remembered })?;
             }
         }
+
         self.is_dirty = true;
         self.executor.restore::<OnDisk<E>>(timeline);
         Ok(())
@@ -115,16 +124,18 @@ impl<E: Engine> DiskMachine<E> {
 
     fn import(&mut self, input: &mut BufReader<impl std::io::Read>) -> Result<(), StateError> {
         let timeline = Timeline::read(input)?;
+
         let mut header = [0; HEADER.len()];
         input.read_exact(&mut header)?;
-        if header[0] != HEADER[0] {
+        let [marker, format] = header;
+        if marker != ON_DISK {
             return Err("it is a state in memory, not one on disk; start the node with `start`".into());
         }
         if header != HEADER {
-            return Err(
-                format!("it has the unknown format {}; run a newer release of quorate", header[1]).into()
-            );
+            return Err(format!("it has the unknown format {format}; run a newer release of quorate").into());
         }
+
+        // If the node ends before the next checkpoint, this mark makes its next start discard the files.
         self.opened.dir.files.open(UNFINISHED)?;
         self.opened.is_unfinished = true;
         self.is_dirty = true;
@@ -164,11 +175,11 @@ impl<E: Engine> StateMachine for DiskMachine<E> {
     }
 
     fn applied(&self) -> LogId {
-        self.resumed.0
+        self.resumed_at
     }
 
     fn checkpoint_data(&self) -> Option<Bytes> {
-        Some(self.resumed.1.clone())
+        Some(self.resumed_wrappers.clone())
     }
 
     fn begin_checkpoint(
@@ -182,27 +193,39 @@ impl<E: Engine> StateMachine for DiskMachine<E> {
         let finish = self.opened.engine.checkpoint(data).map_err(|error| dir.fail(&error))?;
         self.is_dirty = false;
         let is_unfinished = mem::take(&mut self.opened.is_unfinished);
+
         Ok(Some(Box::new(move || {
+            // The directory stays locked until the checkpoint has ended.
             let _lock = lock;
-            let finished = finish()
-                .and_then(|()| if is_unfinished { Ok(dir.files.remove(UNFINISHED)?) } else { Ok(()) });
-            match finished.map_err(|error| dir.fail(&error)) {
+
+            let mut result = finish();
+            if result.is_ok() && is_unfinished {
+                result = dir.files.remove(UNFINISHED).map_err(StateError::from);
+            }
+
+            let Err(error) = result else { return Ok(()) };
+            match dir.fail(&error) {
                 // A state that is marked as damaged is never opened again, so its checkpoint does not matter.
-                Ok(()) | Err(Error::Unavailable(_)) => Ok(()),
-                Err(error) => Err(error.into()),
+                Error::Unavailable(_) => Ok(()),
+                error => Err(error.into()),
             }
         })))
     }
 
     fn state_hash(&self) -> Option<u64> {
-        self.executor.error.is_none().then(|| self.opened.engine.state_hash() ^ self.executor.timeline.hash())
+        if self.executor.error.is_some() {
+            return None;
+        }
+        Some(self.opened.engine.state_hash() ^ self.executor.timeline.hash())
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
-        let export = match self.is_dirty {
-            true => Err("a state on disk can only be copied at a checkpoint".into()),
-            false => self.opened.engine.export(),
+        let export = if self.is_dirty {
+            Err("a state on disk can only be copied at a checkpoint".into())
+        } else {
+            self.opened.engine.export()
         };
+
         Some(Box::new(FrozenEngine {
             dir: self.opened.dir.clone(),
             timeline: self.executor.timeline.clone(),
@@ -213,7 +236,10 @@ impl<E: Engine> StateMachine for DiskMachine<E> {
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
         let mut stream = Stream::new(state);
         let imported = self.import(&mut BufReader::with_capacity(BUFFER_BYTES, &mut stream));
-        stream.finish().and(imported)
+
+        // An error of the source is reported first, because it also makes the import fail.
+        stream.finish()?;
+        imported
     }
 }
 
@@ -236,11 +262,15 @@ impl Frozen for FrozenEngine {
             return Err(Error::Unavailable("this node's state is damaged; use another node".into()).into());
         }
 
-        // Any other error may concern only the copy, such as a full disk.
-        let report = |error: &StateError| match is_damage(error) {
-            true => StateError::from(self.dir.fail_read(error)),
-            false => error.to_string().into(),
+        // Only damage is reported to the node. Any other error may concern only the copy, such as a full disk.
+        let report = |error: &StateError| {
+            if is_damage(error) {
+                StateError::from(self.dir.fail_read(error))
+            } else {
+                error.to_string().into()
+            }
         };
+
         let export = self.export.as_ref().map_err(report)?;
         stream(out, |out| {
             self.timeline.write(out)?;
