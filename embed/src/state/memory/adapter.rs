@@ -98,7 +98,8 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
         let mut copy = machine.app.clone();
         rehearsal::migrate::<A>(&machine.executor, &mut copy, switch.clone())?;
 
-        // Unlike a clone, a decoded copy has hash maps with other orders.
+        // Unlike a clone, a decoded copy has hash maps with other orders. Different hashes prove nothing if even equal
+        // states have them.
         if twice
             && let Ok(bytes) = format::encode(&machine.app)
             && let Ok(second) = format::decode(&bytes)
@@ -108,11 +109,11 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
             return Err(why);
         }
 
-        let read_back = machine.snapshots.verify.then(|| snapshot::read_back(&copy, Formats::All, false));
-        read_back
-            .transpose()
-            .map(drop)
-            .map_err(|error| format!("the migrated state would not survive a restart: {error}"))
+        if machine.snapshots.verify {
+            snapshot::read_back(&copy, Formats::All, false)
+                .map_err(|error| format!("the migrated state would not survive a restart: {error}"))?;
+        }
+        Ok(())
     }
 
     fn check_timers(machine: &Machine<A>) -> Result<(), String> {

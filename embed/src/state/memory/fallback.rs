@@ -50,7 +50,9 @@ impl<A: Service> Fallback<A> {
 
     fn of(app: &A, executor: &Executor, until: Instant) -> Self {
         let began = Instant::now();
-        let saved = catch(|| app.clone()).ok().map(|app| Saved {
+        let Ok(app) = catch(|| app.clone()) else { return Self::NONE };
+
+        let saved = Saved {
             app,
             executor: executor.clone(),
             clone_time: began.elapsed(),
@@ -58,8 +60,8 @@ impl<A: Service> Fallback<A> {
             apply_time: Duration::ZERO,
             bytes: 0,
             until,
-        });
-        Self(saved.map(Box::new))
+        };
+        Self(Some(Box::new(saved)))
     }
 
     /// Records an entry whose application `began` then, and has led to this state.
@@ -70,18 +72,23 @@ impl<A: Service> Fallback<A> {
         saved.bytes += size_of::<Entry>() + entry.payload.len();
 
         let until = saved.until;
-        if saved.apply_time > saved.clone_time * APPLY_PER_CLONE || saved.bytes > MAX_BYTES || began > until {
-            // The old clone goes first, so that memory need not hold both.
+        let has_expired = began > until;
+        let is_slow_to_replay = saved.apply_time > saved.clone_time * APPLY_PER_CLONE;
+        let is_too_large = saved.bytes > MAX_BYTES;
+        if has_expired {
             *self = Self::NONE;
-            if began <= until {
-                *self = Self::of(app, executor, until);
-            }
+        } else if is_slow_to_replay || is_too_large {
+            // The old clone is dropped first, so that memory need not hold both.
+            *self = Self::NONE;
+            *self = Self::of(app, executor, until);
         }
     }
 
     /// Takes `app` and `executor` back to where they were before the current entry. Returns whether it could.
     pub(super) fn restore(&mut self, app: &mut A, executor: &mut Executor) -> bool {
         let Some(saved) = &mut self.0 else { return false };
+
+        // Brings the clone up to date, and copies it.
         let restored = catch(|| {
             for entry in saved.entries.drain(..) {
                 saved.executor.execute::<A>(&mut saved.app, &entry, false);

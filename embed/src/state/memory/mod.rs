@@ -58,19 +58,25 @@ impl<S: Service> Machine<S> {
     }
 
     fn execute(&mut self, entry: &Entry, is_heard: bool) -> Bytes {
-        // Otherwise each further panic in this entry would need a rebuild of its own.
+        // If a step of this entry has failed before, the state is saved first. Otherwise each further panic in the
+        // entry would need a rebuild of its own.
         let failures = self.executor.sinks::<S>().map(|sinks| &sinks.monitor.failures);
-        if !self.fallback.is_active() && failures.is_some_and(|it| it.has_failed_at(entry.id.index.0)) {
+        let needs_fallback = !self.fallback.is_active()
+            && failures.is_some_and(|failures| failures.has_failed_at(entry.id.index.0));
+        if needs_fallback {
             self.fallback = Fallback::after_failure(&self.app, &self.executor);
         }
 
-        let began = self.fallback.is_active().then(Instant::now);
+        let began = if self.fallback.is_active() { Some(Instant::now()) } else { None };
         let reply = self.executor.execute::<S>(&mut self.app, entry, is_heard);
 
-        let monitor = self.executor.sinks::<S>().map(|sinks| &sinks.monitor);
-        if let Some(monitor) = monitor.filter(|monitor| monitor.failures.has_new()).cloned() {
+        if let Some(sinks) = self.executor.sinks::<S>()
+            && sinks.monitor.failures.has_new()
+        {
+            let monitor = sinks.monitor.clone();
             return self.recover(&monitor.failures, entry, reply);
         }
+
         if let Some(began) = began {
             self.fallback.record(entry, began, &self.app, &self.executor);
         }
@@ -81,15 +87,21 @@ impl<S: Service> Machine<S> {
     #[cold]
     fn recover(&mut self, failures: &Failures, entry: &Entry, mut reply: Bytes) -> Bytes {
         while failures.is_state_broken.get() {
-            if self.executor.error.is_some() || !self.fallback.restore(&mut self.app, &mut self.executor) {
+            if self.executor.error.is_some() {
                 return reply;
             }
+            let is_restored = self.fallback.restore(&mut self.app, &mut self.executor);
+            if !is_restored {
+                return reply;
+            }
+
             failures.is_state_broken.set(false);
             reply = self.executor.execute::<S>(&mut self.app, entry, true);
         }
 
-        // A corrected release that merely skips a step needs none.
+        // A corrected release that merely skips a step needs no fallback.
         if self.fallback.is_active() || failures.has_new_on_this_build() {
+            // The old clone is dropped first, so that memory need not hold both.
             self.fallback = Fallback::NONE;
             self.fallback = Fallback::after_failure(&self.app, &self.executor);
         }
@@ -115,16 +127,27 @@ impl<S: Service> StateMachine for Machine<S> {
 
     fn is_brief(&self, command: &Entry) -> bool {
         let (envelope, contents) = Envelope::open(&command.payload);
-        let fires_timers =
-            || envelope.is_some_and(|envelope| self.executor.timeline.would_fire(command.id, envelope));
 
-        // A fallback is cloned now and then.
-        let is_small = contents.len() <= BRIEF_BYTES && !self.fallback.is_active();
-        is_small && catch(|| self.app.is_brief()).unwrap_or(false) && !fires_timers()
+        // An entry may have to renew an active fallback, which clones the whole state.
+        if contents.len() > BRIEF_BYTES || self.fallback.is_active() {
+            return false;
+        }
+
+        let is_app_brief = catch(|| self.app.is_brief()).unwrap_or(false);
+        if !is_app_brief {
+            return false;
+        }
+
+        let fires_timers =
+            envelope.is_some_and(|envelope| self.executor.timeline.would_fire(command.id, envelope));
+        !fires_timers
     }
 
     fn flush(&mut self) -> Result<(), StateError> {
-        self.apply_error().map_or(Ok(()), Err)
+        match self.apply_error() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     fn state_hash(&self) -> Option<u64> {

@@ -23,9 +23,12 @@ use crate::{
     state::{Service, Timeline},
 };
 
-/// The fewest and the most copies that [`varies`] decodes, and their total size in between. Two copies of a map with
-/// two entries have the same order half of the time.
-const COPIES: (usize, usize) = (4, 32);
+/// The fewest and the most copies that [`varies`] decodes. Two copies of a map with two entries have the same order half
+/// of the time.
+const MIN_COPIES: usize = 4;
+const MAX_COPIES: usize = 32;
+
+/// The total size of the copies, as far as those limits allow.
 const COPIES_BYTES: usize = 16 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,15 +70,20 @@ impl<A: Service> Frozen for FrozenApp<A> {
                 Ok(codec::write(&self.app, formats, out)?)
             });
         }
+
         let (chunks, hash) = read_back_in_chunks(&self.app, formats, splits_hash).map_err(|error| {
             format!("the log is kept, because the state would not survive a restart: {error}")
         })?;
+
         stream(out, |out| Ok(self.timeline.write(out)?))?;
-        if let Some(hash) = hash.filter(|_| store_hash && formats == Formats::All) {
-            out.put(&match splits_hash {
-                true => [&[SPLIT_HASH][..], &hash.encode_length_delimited_to_vec()].concat(),
-                false => [&[STATE_HASH][..], &hash.contents.to_le_bytes()].concat(),
-            })?;
+        let may_store_hash = store_hash && formats == Formats::All;
+        if may_store_hash && let Some(hash) = hash {
+            let encoded = if splits_hash {
+                [&[SPLIT_HASH][..], &hash.encode_length_delimited_to_vec()].concat()
+            } else {
+                [&[STATE_HASH][..], &hash.contents.to_le_bytes()].concat()
+            };
+            out.put(&encoded)?;
         }
         chunks.write_to(out)
     }
@@ -109,13 +117,18 @@ pub(super) fn read_back<A: Service>(
     let read = |mut bytes: &[u8]| codec::read(&mut BufReader::new(&mut bytes as &mut dyn Read));
     let Decoded { copy, is_reordered } = codec::round_trip(app, formats, &mut bytes, read)?;
     let bytes = Bytes::from(bytes);
+
+    // A list may change its order only if that order is arbitrary, as when it comes from a `HashMap`.
     if is_reordered && !varies(&bytes, |copy: &A| Fingerprint::of(copy).ok()) {
         return Err(codec::altered(app, &copy));
     }
+
     let hash = hash_of(app, splits_hash);
     if hash_of(&copy, splits_hash) == hash {
         return Ok((bytes, hash));
     }
+
+    // A hash that differs even between equal copies proves nothing, and is not worth storing.
     if varies(&bytes, A::state_hash) {
         return Ok((bytes, None));
     }
@@ -142,9 +155,11 @@ pub(super) fn has_arbitrary_hash<A: Service>(app: &A) -> bool {
 
 /// Returns whether `measure` differs between decodings of `bytes`, as the order of a `HashMap` does.
 fn varies<A: Service, T: PartialEq>(bytes: &[u8], measure: impl Fn(&A) -> T) -> bool {
-    let copies = (COPIES_BYTES / bytes.len().max(1)).clamp(COPIES.0, COPIES.1);
+    let copies = (COPIES_BYTES / bytes.len().max(1)).clamp(MIN_COPIES, MAX_COPIES);
     let mut measures = (0..copies).map(|_| codec::decode(bytes).ok().map(|copy| measure(&copy)));
-    measures.next().is_some_and(|first| measures.any(|other| other != first))
+
+    let Some(first) = measures.next() else { return false };
+    measures.any(|other| other != first)
 }
 
 /// Reads a snapshot.
@@ -158,7 +173,8 @@ pub(super) fn restore<A: Service>(
     let mut stream = Stream::new(source);
     let mut input = BufReader::with_capacity(BUFFER_BYTES, &mut stream as &mut dyn Read);
     let timeline = Timeline::read(&mut input);
-    if input.fill_buf().is_ok_and(|next| next.first() == Some(&ON_DISK)) {
+    let is_on_disk = input.fill_buf().is_ok_and(|next| next.first() == Some(&ON_DISK));
+    if is_on_disk {
         return Err(
             "it is a state on disk, not one in memory; start the node with `start_tables` or `start_engine`"
                 .into(),
@@ -167,6 +183,8 @@ pub(super) fn restore<A: Service>(
 
     let stored = read_hash(&mut input);
     let app = codec::read::<A>(&mut input);
+
+    // An error of the source is reported first, because it also makes the decoding fail.
     stream.finish()?;
     let timeline = timeline.map_err(|error| format!("cannot decode the snapshot's timers: {error}"))?;
     let app = app.map_err(|error| {
@@ -175,8 +193,11 @@ pub(super) fn restore<A: Service>(
              (new fields need `#[serde(default)]`)"
         )
     })?;
-    let differs = stored?
-        .is_some_and(|(stored, is_split)| hash_of(&app, is_split).is_some_and(|hash| !hash.matches(stored)));
+
+    let differs = match stored? {
+        Some(stored) => hash_of(&app, stored.is_split).is_some_and(|hash| !hash.matches(stored.hash)),
+        None => false,
+    };
     if differs && !has_arbitrary_hash(&app) {
         let changed = Stopped::StateChanged { index: None, part: None };
         if options.enforce_hash {
@@ -187,22 +208,27 @@ pub(super) fn restore<A: Service>(
     Ok((app, timeline))
 }
 
-/// Returns the stored hash, and whether it is split.
-fn read_hash(input: &mut BufReader<impl Read>) -> io::Result<Option<(StateHash, bool)>> {
+struct StoredHash {
+    hash: StateHash,
+    is_split: bool,
+}
+
+fn read_hash(input: &mut BufReader<impl Read>) -> io::Result<Option<StoredHash>> {
     match input.fill_buf()?.first() {
         Some(&STATE_HASH) => {
             let mut bytes = [0; 9];
             input.read_exact(&mut bytes)?;
             let [_marker, hash @ ..] = bytes;
-            Ok(Some((StateHash::whole(u64::from_le_bytes(hash)), false)))
+            Ok(Some(StoredHash { hash: StateHash::whole(u64::from_le_bytes(hash)), is_split: false }))
         }
         Some(&SPLIT_HASH) => {
             let mut head = [0; 2];
             input.read_exact(&mut head)?;
             let [_marker, len] = head;
+
             let mut hash = vec![0; len.into()];
             input.read_exact(&mut hash)?;
-            Ok(Some((StateHash::decode(&hash[..])?, true)))
+            Ok(Some(StoredHash { hash: StateHash::decode(&hash[..])?, is_split: true }))
         }
         _ => Ok(None),
     }
