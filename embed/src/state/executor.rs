@@ -59,14 +59,20 @@ impl Executor {
         watcher: Option<&mut dyn Watcher<S>>,
     ) -> Bytes {
         let (envelope, contents) = Envelope::open(&entry.payload);
-        if envelope.is_some_and(|envelope| !envelope.admits(entry.id.term)) {
+
+        // A fenced command is only applied in the term of the leader that proposed it (decision 43).
+        let is_fenced_off = envelope.is_some_and(|envelope| !envelope.admits(entry.id.term));
+        if is_fenced_off {
             return Bytes::from_static(DEPOSED);
         }
+
         let is_tick = envelope.is_some() && contents.is_empty();
         self.run::<S, _>(state, entry.id, entry.id.index, envelope, watcher, |run| {
+            // Only an entry with an envelope advances the clock.
             if envelope.is_some() {
                 run.fire_timers();
             }
+
             run.set_running(None);
             if is_tick { Bytes::new() } else { run_commands(run, contents, is_heard) }
         })
@@ -83,7 +89,9 @@ impl Executor {
             if fires_timers && envelope.is_some() {
                 run.fire_timers();
             }
-            versions.for_each(|version| run.migrate(version));
+            for version in versions {
+                run.migrate(version);
+            }
         });
     }
 
@@ -117,11 +125,13 @@ impl Executor {
         watcher: Option<&mut dyn Watcher<S>>,
         steps: impl FnOnce(&mut Run<'_, S>) -> T,
     ) -> T {
+        // The context owns the timeline while the steps run.
         let timeline = mem::replace(&mut self.timeline, Timeline::NEW);
         let seed = envelope.map_or(0, |envelope| envelope.seed);
         let cx = Context::new(timeline, entry, seed, self.version);
+
         let sinks = self.sinks.get::<S>();
-        let monitor = sinks.map(|it| &*it.monitor).filter(|it| it.failures.are_allowed.get());
+        let monitor = sinks.map(|sinks| &*sinks.monitor).filter(|monitor| monitor.failures.are_allowed.get());
         let error = &mut self.error;
         let watcher = watcher.map(|watcher| watcher as &mut dyn Watcher<S>);
         let mut run = Run {
@@ -136,16 +146,20 @@ impl Executor {
             monitor,
             watcher,
         };
+
         if let Some(envelope) = envelope {
             run.cx.timeline.advance(entry, envelope);
         }
         let result = steps(&mut run);
+
         self.version = run.cx.version;
         self.timeline = run.cx.timeline;
         if let Some(sinks) = sinks {
+            let is_idle_tick = run.steps == 0;
             sinks.monitor.failures.set_running(None);
-            sinks.monitor.stopwatch.follow(&self.timeline, run.steps == 0);
+            sinks.monitor.stopwatch.follow(&self.timeline, is_idle_tick);
         }
+
         result
     }
 }
@@ -157,10 +171,12 @@ fn run_commands<S: Typed>(run: &mut Run<'_, S>, contents: &[u8], is_heard: bool)
         run.command(contents, is_heard.then_some(&mut reply));
         return reply.into();
     };
+
     let mut replies = batch::Builder::with_capacity(REPLY_CAPACITY * commands.len());
     for command in commands {
         replies.push(|out| run.command(command, is_heard.then_some(out)));
     }
+
     // The proposers get an error for a reply that is too large to send.
     replies.finish().unwrap_or_default()
 }

@@ -48,8 +48,10 @@ pub(crate) struct Failures {
     has_new: Flag,
     /// The last entry with a step to skip.
     last_skip: AtomicU64,
-    /// The entry that is being applied, or 0, and 1 more than the position of its running timer, or 0.
-    running: [AtomicU64; 2],
+    /// The entry that is being applied, or 0.
+    running_index: AtomicU64,
+    /// 1 more than the position of that entry's running timer, or 0.
+    running_timer: AtomicU64,
 
     lists: Mutex<Lists>,
 }
@@ -57,8 +59,8 @@ pub(crate) struct Failures {
 #[derive(Debug, Default)]
 struct Lists {
     build: u64,
-    /// What the operator has said to skip, each with whether it must not even be tried.
-    by_operator: BTreeMap<Place, bool>,
+    /// What the operator has said to skip.
+    by_operator: BTreeMap<Place, OperatorSkip>,
     /// The last step that has failed in this run. All earlier ones have run before.
     last_failed: Option<Step>,
     /// The steps that fail in every replay, each with its [build](Failure::build).
@@ -74,6 +76,15 @@ struct Lists {
     unlogged: u64,
 }
 
+/// How a step is treated that the operator has said to skip. If it is named twice, the greater value applies.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum OperatorSkip {
+    /// The step runs. If it fails, that counts for every build.
+    IfItFails,
+    /// The step is not even tried.
+    Always,
+}
+
 impl Failures {
     pub(crate) fn set_build(&self, build: u64) {
         self.lists().build = build;
@@ -81,7 +92,13 @@ impl Failures {
 
     /// Drops each of `places` without a try if it is among the `suspects`, and otherwise if it fails here.
     pub(crate) fn set_operators_skips(&self, places: &BTreeSet<Place>, suspects: &BTreeSet<Place>) {
-        self.lists().by_operator = places.iter().map(|place| (*place, suspects.contains(place))).collect();
+        // A node skips only a step that it has named itself, so that a wrong number loses nothing (decision 53).
+        let with_treatment = |place: &Place| {
+            let is_suspect = suspects.contains(place);
+            (*place, if is_suspect { OperatorSkip::Always } else { OperatorSkip::IfItFails })
+        };
+        self.lists().by_operator = places.iter().map(with_treatment).collect();
+
         let last = places.intersection(suspects).last();
         self.last_skip.fetch_max(last.map_or(0, |place| place.index), Relaxed);
     }
@@ -93,16 +110,19 @@ impl Failures {
 
     /// Lets the operator skip `place` at the next start.
     pub(crate) fn suspect(&self, place: Place) {
-        self.note.get().inspect(|note| note.suspect(place));
+        if let Some(note) = self.note.get() {
+            note.suspect(place);
+        }
     }
 
     // ---- for the code that runs steps ----
 
     /// Records what is running, so that it can be named if it hangs or ends the process.
     pub(super) fn set_running(&self, place: Option<Place>) {
-        let [index, timer] = &self.running;
-        index.store(place.map_or(0, |place| place.index), Relaxed);
-        timer.store(place.and_then(|place| place.position).map_or(0, |timer| u64::from(timer) + 1), Relaxed);
+        let index = place.map_or(0, |place| place.index);
+        let timer = place.and_then(|place| place.position).map_or(0, |position| u64::from(position) + 1);
+        self.running_index.store(index, Relaxed);
+        self.running_timer.store(timer, Relaxed);
 
         if self.is_noting.get()
             && let Some(note) = self.note.get()
@@ -113,13 +133,17 @@ impl Failures {
 
     pub(crate) fn stop_noting(&self) {
         self.is_noting.set(false);
-        self.note.get().inspect(|note| note.set_running(None));
+        if let Some(note) = self.note.get() {
+            note.set_running(None);
+        }
     }
 
     pub(crate) fn running(&self) -> Option<Place> {
-        let [index, timer] = self.running.each_ref().map(|part| part.load(Relaxed));
-        let timer = timer.checked_sub(1).and_then(|timer| u32::try_from(timer).ok());
-        (index > 0).then_some(Place { index, position: timer })
+        let index = self.running_index.load(Relaxed);
+        let timer = self.running_timer.load(Relaxed);
+
+        let position = timer.checked_sub(1).and_then(|position| u32::try_from(position).ok());
+        (index > 0).then_some(Place { index, position })
     }
 
     /// Returns whether `step`, which is at `place`, must not run. It then counts as failed.
@@ -129,11 +153,13 @@ impl Failures {
         }
 
         let mut lists = self.lists();
-        let by_operator = (lists.operators_skip(step, place) == Some(true)).then_some(Failure::EVERY_BUILD);
-        let Some(build) = by_operator.or_else(|| lists.skips.get(&step).copied()) else { return false };
-        if by_operator.is_some() {
+        if lists.operator_skip(step, place) == Some(OperatorSkip::Always) {
             lists.explain(step, format!("the step at index {place} was skipped, as `QUORATE_SKIP` says"));
+            self.add(&mut lists, step, Failure::EVERY_BUILD);
+            return true;
         }
+
+        let Some(&build) = lists.skips.get(&step) else { return false };
         self.add(&mut lists, step, build);
         true
     }
@@ -151,8 +177,9 @@ impl Failures {
         }
         lists.last_failed = Some(step);
 
-        let build =
-            if lists.operators_skip(step, place).is_some() { Failure::EVERY_BUILD } else { lists.build };
+        // The operator's skip is a vote for every build (decision 53).
+        let is_named_by_operator = lists.operator_skip(step, place).is_some();
+        let build = if is_named_by_operator { Failure::EVERY_BUILD } else { lists.build };
         lists.skips.insert(step, build);
         self.last_skip.fetch_max(step.index, Relaxed);
 
@@ -161,6 +188,7 @@ impl Failures {
         Ok(())
     }
 
+    /// Counts `step` as failed in the current entry. It is undecided until its verdict.
     fn add(&self, lists: &mut Lists, step: Step, build: u64) {
         lists.new.insert(step, build);
         lists.recent.insert(step);
@@ -187,9 +215,10 @@ impl Failures {
         if index > self.last_index() {
             return false;
         }
+
         let lists = self.lists();
-        let mut steps = lists.skips.range(Step { index, position: 0 }..=Step { index, position: u32::MAX });
-        steps.any(|(_, build)| *build == lists.build)
+        let steps = Step { index, position: 0 }..=Step { index, position: u32::MAX };
+        lists.skips.range(steps).any(|(_, build)| *build == lists.build)
     }
 
     // ---- for the replica and the node ----
@@ -211,7 +240,10 @@ impl Failures {
             return Vec::new();
         }
         self.has_new.set(false);
-        mem::take(&mut self.lists().new).into_iter().map(|(step, build)| Failure { step, build }).collect()
+
+        let mut lists = self.lists();
+        let new = mem::take(&mut lists.new);
+        new.into_iter().map(|(step, build)| Failure { step, build }).collect()
     }
 
     /// Skips `steps` from now on, because of a verdict. One that `is_certain` replaces this node's own findings.
@@ -267,13 +299,16 @@ fn not_reproduced(place: Place, explanation: &str) -> Stopped {
 
 impl Lists {
     /// Returns what [`Lists::by_operator`] has for `step`, which is at `place`.
-    fn operators_skip(&self, step: Step, place: Place) -> Option<bool> {
+    fn operator_skip(&self, step: Step, place: Place) -> Option<OperatorSkip> {
+        // A command can be named by its entry alone, or with its position.
         let names = [place, Place { position: Some(step.position), ..place }];
         names.iter().filter_map(|name| self.by_operator.get(name)).copied().max()
     }
 
+    /// Keeps `text` for the step's caller, and logs it unless another was logged just before.
     fn explain(&mut self, step: Step, text: String) {
-        if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_PAUSE) {
+        let may_log = self.logged_at.is_none_or(|at| at.elapsed() >= LOG_PAUSE);
+        if may_log {
             self.logged_at = Some(Instant::now());
             error!(others_not_logged = mem::take(&mut self.unlogged), "{text}");
         } else {

@@ -24,6 +24,14 @@ pub(crate) const MAX_REPLY_BYTES: usize = 4 << 10;
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
 
+/// The result of looking up a command's key.
+enum Lookup {
+    /// The key is new, and there is room for it.
+    MustRun,
+    /// The reply has been written: the remembered one, or a refusal.
+    Answered,
+}
+
 impl<S: Typed> Run<'_, S> {
     /// Like [`Run::command`], for a command that follows `header`.
     pub(super) fn command_once(&mut self, header: Header, command: &[u8], out: Option<&mut Vec<u8>>) {
@@ -31,10 +39,14 @@ impl<S: Typed> Run<'_, S> {
         let mut unheard = Vec::new();
         let out = out.unwrap_or(&mut unheard);
 
-        if self.answer_from_keys(header, out) != Some(false) {
-            // Replicas name a step by its position, also if they disagree about an earlier one.
-            self.steps += 1;
-            return;
+        match self.answer_from_keys(header, out) {
+            Some(Lookup::MustRun) => {}
+            Some(Lookup::Answered) | None => {
+                // It still counts as a step. Replicas name a step by its position, which must be the same even if
+                // they disagree about an earlier step.
+                self.steps += 1;
+                return;
+            }
         }
 
         let start = out.len();
@@ -42,18 +54,22 @@ impl<S: Typed> Run<'_, S> {
         self.run_command(command, Some(&mut *out));
         self.set_adding_key(false);
 
-        // A failed step is remembered too. If it ends the process, a client's retry would undo the operator's skip.
-        if self.error.is_none() && !codec::was_not_stored(&out[start..]) {
-            self.remember(header, &out[start..]);
+        // A command that could not be stored leaves its key unused. But a failed step is remembered: if it ends the
+        // process, a client's retry would otherwise undo the operator's skip.
+        let reply = &out[start..];
+        if self.error.is_none() && !codec::was_not_stored(reply) {
+            self.remember(header, reply);
         }
     }
 
-    /// Appends the reply unless the command must run, and returns whether it has. Returns `None` after an error.
-    fn answer_from_keys(&mut self, header: Header, out: &mut Vec<u8>) -> Option<bool> {
+    /// Appends the reply, unless the command must run. Returns `None` if the replica must stop.
+    fn answer_from_keys(&mut self, header: Header, out: &mut Vec<u8>) -> Option<Lookup> {
         let now = self.cx.timeline.clock().elapsed / MICROS_PER_SECOND;
 
-        // A tick must not remove keys, because replicas take the state to be unchanged after one that fires no timer.
-        if !std::mem::replace(&mut self.has_removed_keys, true) {
+        // The entry's first command with a key removes the expired ones. A tick must not do that, because replicas
+        // take the state to be unchanged after one that fires no timer.
+        if !self.has_removed_keys {
+            self.has_removed_keys = true;
             let count = self.with_keys(|keys| {
                 keys.remove_expired(now, EXPIRED_PER_ENTRY)?;
                 Ok(keys.count())
@@ -63,21 +79,23 @@ impl<S: Typed> Run<'_, S> {
 
         self.with_keys(|keys| {
             match keys.get(&header.key)? {
+                // An expired key counts as new, even if the limit per entry has kept it from being removed.
                 Some(first) if first.expiry <= now => keys.remove(&header.key, first.expiry)?,
                 Some(first) => {
                     let is_repeat = first.command_hash == header.command_hash;
                     out.extend_from_slice(if is_repeat { &first.reply } else { REUSED });
-                    return Ok(true);
+                    return Ok(Lookup::Answered);
                 }
                 None => {}
             }
 
-            // Forgetting a key early would apply its command twice.
+            // The new key is refused, because forgetting an old one early could apply its command twice.
             let is_full = keys.count() >= header.max_keys.into();
             if is_full {
                 out.extend_from_slice(NO_ROOM);
+                return Ok(Lookup::Answered);
             }
-            Ok(is_full)
+            Ok(Lookup::MustRun)
         })
     }
 
@@ -89,11 +107,14 @@ impl<S: Typed> Run<'_, S> {
     }
 
     fn remember(&mut self, header: Header, reply: &[u8]) {
+        // Rounded up, so that the key lasts for its whole lifetime.
         let now = self.cx.timeline.clock().elapsed.div_ceil(MICROS_PER_SECOND);
+        let reply = if reply.len() <= MAX_REPLY_BYTES { reply } else { REPLY_NOT_KEPT };
+
         let remembered = Remembered {
             command_hash: header.command_hash,
             expiry: now + u64::from(header.lifetime_seconds),
-            reply: if reply.len() <= MAX_REPLY_BYTES { reply } else { REPLY_NOT_KEPT }.into(),
+            reply: reply.into(),
         };
         self.with_keys(|keys| keys.insert(header.key, remembered));
     }
@@ -103,13 +124,23 @@ impl<S: Typed> Run<'_, S> {
         if self.error.is_some() {
             return None;
         }
-        let result = S::PrivateAdapter::with_keys(self.state, &mut self.cx.timeline.keys, work);
-        result.map_err(|why| *self.error = Some(why)).ok()
+
+        match S::PrivateAdapter::with_keys(self.state, &mut self.cx.timeline.keys, work) {
+            Ok(value) => Some(value),
+            Err(why) => {
+                *self.error = Some(why);
+                None
+            }
+        }
     }
 
     fn warn_if_nearly_full(&self, count: u64, header: Header) {
+        let Some(sinks) = self.sinks else { return };
         let limit = u64::from(header.max_keys);
-        let Some(sinks) = self.sinks.filter(|_| limit > 0 && count * 5 >= limit * 4) else { return };
+        let is_nearly_full = limit > 0 && count * 5 >= limit * 4;
+        if !is_nearly_full {
+            return;
+        }
 
         let what = format!("the cluster has had {count} idempotency keys, and refuses new ones at {limit}");
         let advice = "Raise their number or shorten their lifetime, with `Builder::remember_keys`";

@@ -26,6 +26,7 @@ const TIMERS_PER_ENTRY: usize = 1000;
 
 const SKIPPED: &str = "it had no effect, because it panicked in the cluster or an operator skipped it";
 
+/// The application of one log entry. A step is one command, timer or migration.
 pub(super) struct Run<'a, S: Typed> {
     pub(super) entry: LogId,
     /// See [`Switch::applied_at`](super::Switch::applied_at).
@@ -53,6 +54,7 @@ enum Kind {
 enum Outcome<R> {
     /// The step has run. Without a reply, it was refused or the replica must stop.
     Ran(Option<R>),
+    /// The step has panicked, could not be decoded, or was skipped (decision 53).
     Failed(Step),
 }
 
@@ -65,11 +67,14 @@ impl<'a, S: Typed> Run<'a, S> {
             self.set_running(Some(self.steps));
 
             let Outcome::Ran(reply) = self.step(&command, Kind::Timer) else { continue };
-            let failure = self.after(reply.as_ref());
+
+            // A timer has no caller that could be told of a failure.
+            let failure = self.finish_step(reply.as_ref());
             let declined = self.cx.declined.take().map(|declined| declined.to_string());
             if let Some(failure) = failure.or(declined) {
-                self.drop_successor(&failure);
+                self.report_timer_failure(&failure);
             }
+
             survive("dropping a reply", || drop(reply));
         }
     }
@@ -87,20 +92,33 @@ impl<'a, S: Typed> Run<'a, S> {
         let reply = match self.step(command, Kind::Command) {
             Outcome::Ran(reply) => reply,
             Outcome::Failed(step) => {
-                return out.map_or((), |out| codec::write_failed_step(step.index, step.position, out));
+                if let Some(out) = out {
+                    codec::write_failed_step(step.index, step.position, out);
+                }
+                return;
             }
         };
 
-        let failure = self.after(reply.as_ref());
+        let failure = self.finish_step(reply.as_ref());
         if let Some(declined) = self.cx.declined.take() {
-            return out.map_or((), |out| declined.write(out));
+            if let Some(out) = out {
+                declined.write(out);
+            }
+            return;
         }
 
-        match (failure, &reply, out) {
-            (None, Some(reply), Some(out)) => write_reply::<S>(reply, out),
-            (Some(failure), Some(_), Some(out)) => codec::write_failure(&failure, out),
-            (Some(failure), None, Some(out)) => codec::write_refusal(&failure, out),
-            (None, None, _) | (_, _, None) => {}
+        if let Some(out) = out {
+            match failure {
+                // The command was applied, but could not schedule another.
+                Some(failure) if reply.is_some() => codec::write_failure(&failure, out),
+                Some(failure) => codec::write_refusal(&failure, out),
+                None => {
+                    // Without a reply or a failure, the replica must stop.
+                    if let Some(reply) = &reply {
+                        write_reply::<S>(reply, out);
+                    }
+                }
+            }
         }
         survive("dropping a reply", || drop(reply));
     }
@@ -109,19 +127,18 @@ impl<'a, S: Typed> Run<'a, S> {
         if self.error.is_some() {
             return;
         }
+
         self.cx.version = version;
         self.steps += 1;
-        self.before(Cause::Migration(version));
+        self.notify_observer(Cause::Migration(version));
         if let Some(watcher) = &mut self.watcher {
-            watcher.begin(
-                Step { index: self.applied_at.0, position: self.steps - 1 },
-                Input::Migration(version),
-            );
+            let step = Step { index: self.applied_at.0, position: self.steps - 1 };
+            watcher.begin(step, Input::Migration(version));
         }
 
         let result = S::PrivateAdapter::migrate(self.state, version, &mut self.cx);
-        self.check(result);
-        if let Some(failure) = self.after(None) {
+        self.record_error(result);
+        if let Some(failure) = self.finish_step(None) {
             self.stop_for_unheard(&failure);
         }
     }
@@ -129,12 +146,14 @@ impl<'a, S: Typed> Run<'a, S> {
     /// Tells the node that the entry's commands are running, or its timer at this position.
     pub(super) fn set_running(&self, timer: Option<u32>) {
         if let Some(sinks) = self.sinks {
-            sinks.monitor.failures.set_running(Some(Place { index: self.applied_at.0, position: timer }));
+            let place = Place { index: self.applied_at.0, position: timer };
+            sinks.monitor.failures.set_running(Some(place));
         }
     }
 
     // ---- one step ----
 
+    /// Decodes and applies a command or a timer, unless it must be skipped.
     fn step(&mut self, encoded: &[u8], kind: Kind) -> Outcome<S::Reply> {
         let step = Step { index: self.applied_at.0, position: self.steps };
         self.steps += 1;
@@ -142,31 +161,39 @@ impl<'a, S: Typed> Run<'a, S> {
             return Outcome::Ran(None);
         }
 
-        let place = Place { index: step.index, position: (kind == Kind::Timer).then_some(step.position) };
-        if self.monitor.is_some_and(|it| it.failures.is_state_broken.get()) {
+        // An earlier step has left the state half changed. Nothing more runs on it until it has been restored.
+        if self.monitor.is_some_and(|monitor| monitor.failures.is_state_broken.get()) {
             return Outcome::Failed(step);
         }
 
+        let is_timer = kind == Kind::Timer;
         if let Some(watcher) = &mut self.watcher {
-            watcher.begin(
-                step,
-                if kind == Kind::Timer { Input::Timer(encoded) } else { Input::Command(encoded) },
-            );
-        }
-        if self.monitor.is_some_and(|it| it.failures.skips(step, place)) {
-            self.show(None, Some(SKIPPED));
-            return Outcome::Failed(step);
+            let input = if is_timer { Input::Timer(encoded) } else { Input::Command(encoded) };
+            watcher.begin(step, input);
         }
 
-        S::PrivateAdapter::begin_step(self.state, encoded, kind == Kind::Timer);
-        let Some(monitor) = self.tolerant() else {
-            return Outcome::Ran(match codec::decode(encoded) {
+        let place = Place { index: step.index, position: is_timer.then_some(step.position) };
+        if let Some(monitor) = self.monitor {
+            let is_skipped = monitor.failures.skips(step, place);
+            if is_skipped {
+                self.notify_watcher(None, Some(SKIPPED));
+                return Outcome::Failed(step);
+            }
+        }
+
+        S::PrivateAdapter::begin_step(self.state, encoded, is_timer);
+        let Some(monitor) = self.monitor_if_steps_may_fail() else {
+            let reply = match codec::decode(encoded) {
                 Ok(command) => self.apply(command, kind),
-                Err(error) => self.stop_for_undecodable(kind, &error),
-            });
+                Err(error) => {
+                    self.stop_for_undecodable(kind, &error);
+                    None
+                }
+            };
+            return Outcome::Ran(reply);
         };
 
-        // Apart from `apply`, because there is nothing to undo yet.
+        // A panic in decoding is caught separately, because there is nothing to undo yet.
         let why = match catch(|| codec::decode(encoded)) {
             Ok(Ok(command)) => {
                 let mark = self.cx.mark(S::PrivateAdapter::KIND.is_on_disk());
@@ -182,6 +209,12 @@ impl<'a, S: Typed> Run<'a, S> {
             Err(panic) => undecodable(kind, self.applied_at, &format!("its serde code {panic}")),
         };
 
+        self.report_failed_step(monitor, kind, step, place, why);
+        Outcome::Failed(step)
+    }
+
+    /// Shows a failed step in the status, and records it for the node's vote.
+    fn report_failed_step(&mut self, monitor: &Monitor, kind: Kind, step: Step, place: Place, why: String) {
         let advice = match kind {
             Kind::Command => "It had no effect, unless another member could apply it. Correct the release",
             Kind::Timer => {
@@ -194,50 +227,59 @@ impl<'a, S: Typed> Run<'a, S> {
             *self.error = Some(stopped.to_string());
             monitor.fail(stopped);
         }
-        Outcome::Failed(step)
     }
 
     /// Returns the monitor, if a step that goes wrong here fails instead of stopping the node.
-    fn tolerant(&self) -> Option<&'a Monitor> {
+    fn monitor_if_steps_may_fail(&self) -> Option<&'a Monitor> {
         self.monitor.filter(|monitor| !monitor.failures.stop_at_panic.get())
     }
 
     fn apply(&mut self, command: S::Command, kind: Kind) -> Option<S::Reply> {
-        self.before(if kind == Kind::Timer { Cause::Timer(&command) } else { Cause::Command(&command) });
+        let cause = match kind {
+            Kind::Command => Cause::Command(&command),
+            Kind::Timer => Cause::Timer(&command),
+        };
+        self.notify_observer(cause);
 
         let result = S::PrivateAdapter::apply(self.state, command, &mut self.cx);
-        self.check(result)
+        self.record_error(result)
     }
 
     /// Undoes a step that has panicked, or leaves that to the state machine. Returns a description.
     #[cold]
     fn undo(&mut self, monitor: &Monitor, encoded: &[u8], place: Place, mark: Mark, panic: Panic) -> String {
         self.cx.reset_to(mark);
-        let rolled_back = S::PrivateAdapter::roll_back(self.state);
-        if self.check(rolled_back) == Some(false) {
+
+        let result = S::PrivateAdapter::roll_back(self.state);
+        let is_rolled_back = self.record_error(result);
+        if is_rolled_back == Some(false) {
+            // Only a state in memory can be rebuilt from a clone or a snapshot (decision 53).
             if S::PrivateAdapter::KIND.is_on_disk() {
                 panic.resume();
             }
             monitor.failures.is_state_broken.set(true);
         }
 
-        // The step has consumed the command.
+        // The step has consumed the command, so it is decoded again for its name.
         let variant = catch(|| S::PrivateAdapter::variant_of(&codec::decode(encoded).ok()?));
         let variant = variant.ok().flatten().map(|name| format!(" `{name}`")).unwrap_or_default();
         let noun = if place.position.is_some() { "timer" } else { "command" };
         format!("the {noun}{variant} at index {} {panic}", place.index)
     }
 
-    fn check<T>(&mut self, result: Result<T, Failure>) -> Option<T> {
-        let recorded = result.map_err(|failure| match failure {
-            Failure::Refused(why) => self.cx.failure = Some(why),
-            Failure::Declined(declined) => self.cx.declined = Some(declined),
-            Failure::Fatal(why) => *self.error = Some(why),
-        });
-        recorded.ok()
+    /// Returns the value of `result`, or records why it has none.
+    fn record_error<T>(&mut self, result: Result<T, Failure>) -> Option<T> {
+        match result {
+            Ok(value) => return Some(value),
+            Err(Failure::Refused(why)) => self.cx.failure = Some(why),
+            Err(Failure::Declined(declined)) => self.cx.declined = Some(declined),
+            Err(Failure::Fatal(why)) => *self.error = Some(why),
+        }
+        None
     }
 
-    fn before(&self, cause: Cause<'_, S>) {
+    /// Tells the observer, if there is one, that a step begins.
+    fn notify_observer(&self, cause: Cause<'_, S>) {
         let Some(Sinks { observer: Some(observer), .. }) = self.sinks else { return };
         let number = self.steps as usize - 1;
 
@@ -252,21 +294,26 @@ impl<'a, S: Typed> Run<'a, S> {
             });
         };
         let _fails_the_step_too = S::PrivateAdapter::inspect(self.state, look);
+
         observer.before(self.entry, number, cause);
     }
 
     /// Publishes the step's events. Returns why it was refused or could not schedule a command, if so.
-    fn after(&mut self, reply: Option<&S::Reply>) -> Option<String> {
+    fn finish_step(&mut self, reply: Option<&S::Reply>) -> Option<String> {
         if self.error.is_some() {
             return None;
         }
+
         let failure = self.cx.failure.take();
         if let Some(failure) = &failure {
             error!(index = %self.entry.index, "{failure}");
         }
 
         if let Some(Sinks { observer: Some(observer), .. }) = self.sinks {
-            let (events, timers, failure) = (&self.cx.events, self.cx.timeline.hash(), failure.as_deref());
+            let events = &self.cx.events;
+            let timers = self.cx.timeline.hash();
+            let failure = failure.as_deref();
+
             let look = |state: &S::State, hash: &dyn Fn() -> Option<u64>| {
                 observer.after(Effect { state, hash: hash(), reply, events, timers, failure });
             };
@@ -275,19 +322,22 @@ impl<'a, S: Typed> Run<'a, S> {
 
         if self.watcher.is_some() {
             let declined = self.cx.declined.as_ref().map(ToString::to_string);
-            self.show(reply, failure.as_deref().or(declined.as_deref()));
+            self.notify_watcher(reply, failure.as_deref().or(declined.as_deref()));
         }
 
-        if let Some(sinks) = self.sinks.filter(|_| !self.cx.events.is_empty()) {
+        if let Some(sinks) = self.sinks
+            && !self.cx.events.is_empty()
+        {
             let step = Step { index: self.applied_at.0, position: self.steps - 1 };
             survive("publishing an event", || sinks.publish(step, self.cx.events.drain(..)));
         }
         self.cx.events.clear();
+
         failure
     }
 
     /// Tells the watcher, if there is one, how the step has ended.
-    fn show(&mut self, reply: Option<&S::Reply>, failure: Option<&str>) {
+    fn notify_watcher(&mut self, reply: Option<&S::Reply>, failure: Option<&str>) {
         let Some(watcher) = &mut self.watcher else { return };
         let events = &self.cx.events;
         let now = self.cx.timeline.now();
@@ -302,8 +352,12 @@ impl<'a, S: Typed> Run<'a, S> {
     // ---- failures that have no caller ----
 
     /// Reports what a timer could not write or schedule. Every replica has the same result, so the cluster can go on.
-    fn drop_successor(&mut self, failure: &str) {
-        let Some(monitor) = self.tolerant() else { return self.stop_for_unheard(failure) };
+    fn report_timer_failure(&mut self, failure: &str) {
+        let Some(monitor) = self.monitor_if_steps_may_fail() else {
+            self.stop_for_unheard(failure);
+            return;
+        };
+
         let what = format!("in a timer at index {}, {failure}", self.entry.index);
         let advice = "Correct the release, and repeat the timer's work with a command";
         monitor.problems.note("timer", Problem::new(ProblemKind::DroppedTimer, what, advice));
@@ -316,9 +370,9 @@ impl<'a, S: Typed> Run<'a, S> {
         ));
     }
 
-    fn stop_for_undecodable(&mut self, kind: Kind, error: &CodecError) -> Option<S::Reply> {
-        *self.error = Some(format!("{}. {ROLL_BACK}", undecodable(kind, self.entry.index, error)));
-        None
+    fn stop_for_undecodable(&mut self, kind: Kind, error: &CodecError) {
+        let why = undecodable(kind, self.entry.index, error);
+        *self.error = Some(format!("{why}. {ROLL_BACK}"));
     }
 }
 
@@ -330,7 +384,7 @@ fn undecodable(kind: Kind, index: Index, error: &dyn Display) -> String {
     )
 }
 
-/// Runs code of the application that cannot affect the state.
+/// Runs code of the application that cannot affect the state, so that its panic need only be logged.
 fn survive(what: &str, code: impl FnOnce()) {
     if let Err(panic) = catch(code) {
         error!("{what} {panic}");
@@ -343,6 +397,7 @@ fn write_reply<S: Typed>(reply: &S::Reply, out: &mut Vec<u8>) {
     if let Err(panic) = catch(|| codec::write_reply(reply, out)) {
         out.truncate(start);
         error!("encoding a reply {panic}");
+
         // Replicas cache the reply, so it must not depend on the build.
         codec::write_failure("its serde code has panicked", out);
     }
