@@ -43,6 +43,7 @@ impl Clock {
 
     pub(super) fn advance(&mut self, entry: LogId, envelope: Envelope) {
         let Stamp { reading, seen_term, estimate } = envelope.stamp;
+
         if entry.term.0 == self.term {
             // A term has one leader, so both readings come from one clock. Concurrent stamps can be out of order.
             self.elapsed = self.elapsed.saturating_add(reading.saturating_sub(self.reading));
@@ -50,7 +51,9 @@ impl Clock {
         } else {
             // An estimate from an older stamp could include time that a leader in between has left out. A timer
             // from that leader's term would then fire early.
-            if seen_term == self.term && self.term != 0 {
+            let has_seen_last_term = seen_term == self.term;
+            let is_paused = self.term == 0;
+            if has_seen_last_term && !is_paused {
                 self.elapsed = self.elapsed.max(estimate);
             }
             self.reading = reading;
@@ -60,6 +63,7 @@ impl Clock {
         if envelope.is_after_resets(self.resets) {
             self.offset = self.offset.max(envelope.wall.saturating_sub(self.elapsed));
         }
+
         self.index = entry.index.0;
         self.term = entry.term.0;
     }

@@ -9,7 +9,13 @@ use std::{
 use quorate_core::{Index, LogId};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{adapter::Adapter as _, clock::Clock, replicate::Replicate, timeline::Timeline, timers::TimerId};
+use super::{
+    adapter::Adapter as _,
+    clock::Clock,
+    replicate::Replicate,
+    timeline::{Counters, Timeline},
+    timers::TimerId,
+};
 use crate::format::{codec::Declined, hash::scramble, write_command};
 
 /// The time, random numbers, timers and events of a [`Service`](super::Service). Every replica gets the same values.
@@ -34,14 +40,16 @@ pub struct Context<S: Replicate> {
     undo: Option<Vec<TimerChange>>,
 }
 
-/// A timer, and its command if it was cancelled.
-type TimerChange = (TimerId, Option<Arc<[u8]>>);
+enum TimerChange {
+    Scheduled(TimerId),
+    Cancelled { id: TimerId, command: Arc<[u8]> },
+}
 
 /// What a step that panics must put back, besides its timers.
 #[derive(Clone, Copy)]
 pub(super) struct Mark {
     random: u64,
-    counters: (Clock, u64),
+    counters: Counters,
 }
 
 /// All that a step can see of its context, so that it can be applied again later. Tables store it.
@@ -88,13 +96,21 @@ impl<S: Replicate> Context<S> {
 
     /// Ends the step. Unless it is kept, its timers and events are undone.
     pub(crate) fn end(&mut self, is_kept: bool) {
-        let Some(undo) = self.undo.take().filter(|_| !is_kept) else { return };
-        for (id, cancelled) in undo.into_iter().rev() {
-            match cancelled {
-                Some(command) => self.timeline.set(id, &command),
-                None => drop(self.timeline.cancel(id)),
+        let Some(undo) = self.undo.take() else { return };
+        if is_kept {
+            return;
+        }
+
+        // In reverse, because the step may have cancelled a timer that it had scheduled itself.
+        for change in undo.into_iter().rev() {
+            match change {
+                TimerChange::Scheduled(id) => {
+                    self.timeline.cancel(id);
+                }
+                TimerChange::Cancelled { id, command } => self.timeline.set(id, &command),
             }
         }
+
         self.events.clear();
         self.failure = None;
     }
@@ -102,7 +118,8 @@ impl<S: Replicate> Context<S> {
     /// Like [`Context::begin`], and begins to record the step's context.
     pub(crate) fn begin_recorded(&mut self) -> StepContext {
         self.begin();
-        let (clock, scheduled) = self.timeline.counters();
+
+        let Counters { clock, scheduled } = self.timeline.counters();
         StepContext {
             index: self.index.0,
             random: self.random,
@@ -110,15 +127,22 @@ impl<S: Replicate> Context<S> {
             clock,
             scheduled,
             cancelled: Vec::new(),
+            // `end_recorded` adds the hash after the step, which leaves the difference.
             timers_change: self.timeline.hash().wrapping_neg(),
         }
     }
 
     /// Like [`Context::end`], and completes the record.
     pub(crate) fn end_recorded(&mut self, is_kept: bool, record: &mut StepContext) {
-        let changes = self.undo.iter().flatten();
-        let cancelled = changes.filter(|(id, command)| command.is_some() && id.serial() < record.scheduled);
-        record.cancelled = cancelled.flat_map(|(id, _)| [id.due, id.number]).collect();
+        // A repetition of the step needs only the earlier timers, because it schedules its own again.
+        record.cancelled.clear();
+        for change in self.undo.iter().flatten() {
+            if let TimerChange::Cancelled { id, .. } = change
+                && id.serial() < record.scheduled
+            {
+                record.cancelled.extend([id.due, id.number]);
+            }
+        }
 
         self.end(is_kept);
         record.timers_change = record.timers_change.wrapping_add(self.timeline.hash());
@@ -127,7 +151,9 @@ impl<S: Replicate> Context<S> {
     /// Returns a context in which the recorded step does the same again.
     pub(crate) fn of_step(record: &StepContext) -> Self {
         let mut timeline = Timeline::NEW;
-        timeline.reset_counters((record.clock, record.scheduled));
+        timeline.reset_counters(Counters { clock: record.clock, scheduled: record.scheduled });
+
+        // The step only sees whether a timer that it cancels exists, so the commands can be empty.
         for &[due, number] in record.cancelled.as_chunks().0 {
             timeline.set(TimerId { due, number }, &[]);
         }
@@ -136,9 +162,9 @@ impl<S: Replicate> Context<S> {
         Self { index: Index(record.index), random: record.random, ..context }
     }
 
-    /// Begins a step that may panic. Its timers are tracked only if the state `undoes` itself, instead of being rebuilt.
-    pub(super) fn mark(&mut self, undoes: bool) -> Mark {
-        if undoes {
+    /// Begins a step that may panic. Its timers are tracked only if the state can roll back, instead of being rebuilt.
+    pub(super) fn mark(&mut self, can_roll_back: bool) -> Mark {
+        if can_roll_back {
             self.begin();
         }
         Mark { random: self.random, counters: self.timeline.counters() }
@@ -223,7 +249,8 @@ impl<S: Replicate> Context<S> {
     where
         S::Command: Serialize + DeserializeOwned,
     {
-        let id = self.timeline.reserve_at(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
+        let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let id = self.timeline.reserve_at(since_epoch);
         self.set_timer(id, &command)
     }
 
@@ -235,8 +262,9 @@ impl<S: Replicate> Context<S> {
             Ok(()) => self.timeline.set(id, &self.buffer),
             Err(error) => self.failure = Some(format!("a scheduled command was dropped: {error}")),
         }
+
         if let Some(undo) = &mut self.undo {
-            undo.push((id, None));
+            undo.push(TimerChange::Scheduled(id));
         }
         id
     }
@@ -245,7 +273,7 @@ impl<S: Replicate> Context<S> {
     pub fn cancel(&mut self, timer: TimerId) -> bool {
         let Some(command) = self.timeline.cancel(timer) else { return false };
         if let Some(undo) = &mut self.undo {
-            undo.push((timer, Some(command)));
+            undo.push(TimerChange::Cancelled { id: timer, command });
         }
         true
     }

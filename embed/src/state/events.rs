@@ -49,7 +49,9 @@ pub enum Gap {
 
 impl<E: Clone + Send + 'static> Events<E> {
     pub(crate) fn of(topic: &Topic<E>, after: Index) -> Self {
-        Self { receiving: topic.upgrade().map(|publisher| receive(publisher.subscribe(), after)), after }
+        // Without a publisher, the replica is gone and the subscription has already ended.
+        let receiving = topic.upgrade().map(|publisher| receive(publisher.subscribe(), after));
+        Self { receiving, after }
     }
 
     /// Waits for the next event or gap. Returns `None` once the node has stopped. Cancelling the call loses nothing.
@@ -82,7 +84,9 @@ impl<E: Clone + Send + 'static> Stream for Events<E> {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Self::Item>> {
         let Some(receiving) = &mut self.receiving else { return Poll::Ready(None) };
         let (item, receiver) = ready!(receiving.as_mut().poll(cx));
-        self.receiving = item.is_some().then(|| receive(receiver, self.after));
+
+        let has_ended = item.is_none();
+        self.receiving = if has_ended { None } else { Some(receive(receiver, self.after)) };
         Poll::Ready(item)
     }
 }

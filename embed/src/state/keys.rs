@@ -69,16 +69,16 @@ impl Maps {
         Some((*expiry, *queue.front()?))
     }
 
-    /// The key is the first of its queue, unless it is used again before its turn has come.
+    /// The search is short: the key is the first of its queue, unless it is used again before its removal.
     fn dequeue(&mut self, key: &KeyId, expiry: u64) {
-        let Entry::Occupied(mut second) = self.by_expiry.entry(expiry) else { return };
-        let queue = second.get_mut();
+        let Entry::Occupied(mut entry) = self.by_expiry.entry(expiry) else { return };
+        let queue = entry.get_mut();
 
         if let Some(position) = queue.iter().position(|queued| queued == key) {
             queue.remove(position);
         }
         if queue.is_empty() {
-            second.remove();
+            entry.remove();
         }
     }
 }
@@ -119,22 +119,25 @@ impl KeyStore for Keys {
     }
 
     fn remove(&mut self, key: &KeyId, expiry: u64) -> Result<(), StateError> {
-        if let Some(maps) = &mut self.0
-            && let Some(removed) = maps.by_key.remove(key)
-        {
+        let Some(maps) = &mut self.0 else { return Ok(()) };
+
+        if let Some(removed) = maps.by_key.remove(key) {
             maps.dequeue(key, expiry);
             maps.hash = maps.hash.wrapping_sub(removed.hash(key));
         }
-        self.0.take_if(|maps| maps.by_key.is_empty());
+        if maps.by_key.is_empty() {
+            self.0 = None;
+        }
         Ok(())
     }
 
     fn remove_expired(&mut self, now: u64, limit: usize) -> Result<(), StateError> {
         for _ in 0..limit {
-            match self.0.as_ref().and_then(|maps| maps.first()) {
-                Some((expiry, key)) if expiry <= now => self.remove(&key, expiry)?,
-                Some(_) | None => break,
+            let Some((expiry, key)) = self.0.as_ref().and_then(|maps| maps.first()) else { break };
+            if expiry > now {
+                break;
             }
+            self.remove(&key, expiry)?;
         }
         Ok(())
     }

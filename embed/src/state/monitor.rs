@@ -29,7 +29,7 @@ use crate::{
 pub(crate) struct Monitor {
     /// The version of the application's state.
     version: AtomicU32,
-    /// The index from which no member has run the first release of this crate, or 0 while one does.
+    /// The index from which no member has run release 0.1.1 of this crate or an earlier one, or 0 while one does.
     current_since: AtomicU64,
     /// The replay has yet to reach the hash that the node's previous run has recorded.
     replaying: AtomicBool,
@@ -67,16 +67,23 @@ pub(crate) struct Monitor {
     pub(crate) has_unknown_variants: Flag,
     /// The tables are damaged, and must be replaced by a peer's.
     pub(crate) is_damaged: Flag,
-    /// They are, but only in pages that no command has needed, so they still serve.
+    /// The tables are damaged only in pages that no command has needed, so they still serve.
     pub(crate) has_idle_damage: Flag,
     /// This node's disk is full, apart from a reserve.
     pub(crate) is_space_low: Flag,
-    /// The log says so of some voter.
+    /// The log says that some voter's disk is full.
     pub(crate) is_out_of_space: Flag,
     /// How much the replica has read from snapshots.
     pub(crate) restored_bytes: AtomicU64,
-    /// The parts of the tables' [`Usage`].
-    usage: [AtomicU64; 3],
+    usage: AtomicUsage,
+}
+
+/// The tables' [`Usage`].
+#[derive(Debug, Default)]
+struct AtomicUsage {
+    bytes: AtomicU64,
+    needed: AtomicU64,
+    reusable: AtomicU64,
 }
 
 #[derive(Default)]
@@ -88,7 +95,8 @@ impl Origin {
     }
 
     pub(crate) fn set(&self, state: Option<Box<dyn Frozen>>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = state.map(|it| Arc::new(Mutex::new(it)));
+        let state = state.map(|frozen| Arc::new(Mutex::new(frozen)));
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = state;
     }
 }
 
@@ -128,10 +136,11 @@ impl Monitor {
         self.version.load(Acquire)
     }
 
-    /// Returns the index from which different hashes prove that states differ. While a member runs the first
-    /// release, hashes include replies, in which the order of a `HashMap` is arbitrary.
+    /// Returns the index from which different hashes prove that states differ. While a member runs release
+    /// 0.1.1 or earlier, hashes include replies, in which the order of a `HashMap` is arbitrary.
     pub(crate) fn comparable_since(&self) -> Option<Index> {
-        Some(Index(self.current_since.load(Acquire))).filter(|index| index.0 > 0)
+        let since = self.current_since.load(Acquire);
+        (since > 0).then_some(Index(since))
     }
 
     pub(crate) fn formats(&self) -> Formats {
@@ -175,6 +184,7 @@ impl Monitor {
     /// Waits until `find` returns something for the standing.
     pub(crate) async fn until<T>(&self, mut find: impl FnMut(&Standing) -> Option<T>) -> T {
         loop {
+            // Before the check, so that no change between the check and the wait is missed.
             let changed = self.standing_changed();
             if let Some(found) = find(&self.standing()) {
                 return found;
@@ -219,12 +229,17 @@ impl Monitor {
     }
 
     pub(crate) fn usage(&self) -> Usage {
-        let [bytes, needed, reusable] = self.usage.each_ref().map(|part| part.load(Acquire));
-        Usage { bytes, needed, reusable }
+        Usage {
+            bytes: self.usage.bytes.load(Acquire),
+            needed: self.usage.needed.load(Acquire),
+            reusable: self.usage.reusable.load(Acquire),
+        }
     }
 
-    pub(crate) fn set_usage(&self, Usage { bytes, needed, reusable }: Usage) {
-        self.usage.iter().zip([bytes, needed, reusable]).for_each(|(part, value)| part.store(value, Release));
+    pub(crate) fn set_usage(&self, usage: Usage) {
+        self.usage.bytes.store(usage.bytes, Release);
+        self.usage.needed.store(usage.needed, Release);
+        self.usage.reusable.store(usage.reusable, Release);
     }
 
     /// Withdraws a damaged state, so that the node replaces it.

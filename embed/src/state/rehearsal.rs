@@ -21,7 +21,10 @@ pub(super) fn migrate<S: Typed>(
     check_timers::<S>(&executor.timeline, true)?;
 
     catch(|| executor.migrate::<S>(copy, switch, None)).map_err(|panic| format!("the migration {panic}"))?;
-    executor.error.map_or(Ok(()), Err)
+    match executor.error {
+        Some(why) => Err(why),
+        None => Ok(()),
+    }
 }
 
 /// Migrates a second copy, and checks that the result equals `migrated`. Its hash maps must have other orders.
@@ -33,7 +36,8 @@ pub(super) fn repeat<S: Typed>(
 ) -> Result<(), String> {
     let hash_of = |state| {
         let mut found = None;
-        S::PrivateAdapter::inspect(state, |_, hash| found = hash()).map(|()| found)
+        S::PrivateAdapter::inspect(state, |_, hash| found = hash())?;
+        Ok::<_, String>(found)
     };
 
     migrate::<S>(executor, &mut copy, switch)?;
@@ -43,13 +47,15 @@ pub(super) fn repeat<S: Typed>(
     Err("`migrate` is not deterministic; it may depend on the order of a hash map or set".into())
 }
 
-/// Checks that each pending timer's command decodes, and with `wholly` that it loses no value.
-pub(super) fn check_timers<S: Typed>(timeline: &Timeline, wholly: bool) -> Result<(), String> {
+/// Checks that each pending timer's command decodes, and with `check_values` that it loses no value.
+pub(super) fn check_timers<S: Typed>(timeline: &Timeline, check_values: bool) -> Result<(), String> {
     for stored in timeline.commands() {
         let command: S::Command = codec::decode(stored)
             .map_err(|error| format!("it cannot decode the command of a pending timer ({error})"))?;
 
-        if wholly && codec::encode(&command).is_ok_and(|again| has_lost_values(stored, &again)) {
+        let loses_value =
+            check_values && codec::encode(&command).is_ok_and(|again| has_lost_values(stored, &again));
+        if loses_value {
             return Err(
                 "the command of a pending timer loses a value, because a field was renamed or removed".into(),
             );

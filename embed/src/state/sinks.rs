@@ -49,15 +49,19 @@ impl<S: Replicate> Sinks<S> {
     /// Sends the events of `step` to the subscribers, once the step is known to stand.
     pub(super) fn publish(&self, step: Step, events: impl Iterator<Item = S::Event>) {
         let mut outbox = self.outbox();
-        if step <= outbox.last || self.monitor.is_withdrawn.get() {
+        let is_replayed = step <= outbox.last;
+        if is_replayed || self.monitor.is_withdrawn.get() {
             return;
         }
         outbox.last = step;
 
+        // Nothing that follows a failed step is shown before its verdict (decision 53).
         if self.monitor.failures.are_undecided.get() {
             outbox.held.extend(events.map(|event| (step, event)));
         } else {
-            events.for_each(|event| self.send(step, event));
+            for event in events {
+                self.send(step, event);
+            }
         }
     }
 
@@ -65,7 +69,9 @@ impl<S: Replicate> Sinks<S> {
     pub(crate) fn release(&self, undecided: Option<Step>) {
         let mut outbox = self.outbox();
         let decided = outbox.held.partition_point(|(step, _)| undecided.is_none_or(|first| *step < first));
-        outbox.held.drain(..decided).for_each(|(step, event)| self.send(step, event));
+        for (step, event) in outbox.held.drain(..decided) {
+            self.send(step, event);
+        }
     }
 
     pub(crate) fn report_gap(&self) {

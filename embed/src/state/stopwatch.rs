@@ -1,7 +1,6 @@
 //! The leader's part of the clock: it stamps entries, and knows when the next one is needed.
 
 use std::{
-    mem,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -71,12 +70,14 @@ impl Stopwatch {
         state.pending_timers = timeline.pending_timers();
 
         let before = state.next_tick;
-        let had_calendar_timers =
-            mem::replace(&mut state.has_calendar_timers, timeline.has_calendar_timers());
+        let had_calendar_timers = state.has_calendar_timers;
+        state.has_calendar_timers = timeline.has_calendar_timers();
         state.next_tick = timeline.until_due().map(|wait| state.seen_at + wait.min(TICK_INTERVAL));
 
+        // The first calendar timer can also bring the tick forward: see `next_tick`.
         let is_earlier = state.next_tick.is_some_and(|next| before.is_none_or(|before| next < before));
-        if is_earlier || (state.has_calendar_timers && !had_calendar_timers) {
+        let is_first_calendar_timer = state.has_calendar_timers && !had_calendar_timers;
+        if is_earlier || is_first_calendar_timer {
             self.earlier.notify_one();
         }
     }
@@ -85,11 +86,13 @@ impl Stopwatch {
     pub(crate) fn stamp(&self, proposal: Bytes) -> Bytes {
         let Ok(Command::Apply { command, .. }) = Command::try_from(proposal.clone()) else { return proposal };
         let (Some(envelope), contents) = Envelope::open(&command) else { return proposal };
+
         let State { seen, seen_at, .. } = *self.lock();
         let now = Instant::now();
         let micros_since = |then| u64::try_from(now.duration_since(then).as_micros()).unwrap_or(u64::MAX);
         let estimate = seen.elapsed.saturating_add(micros_since(seen_at));
         let stamp = Stamp { reading: micros_since(self.origin), seen_term: seen.term, estimate };
+
         let session_header = &proposal[..proposal.len() - command.len()];
         Envelope { stamp, ..envelope }.seal_after(session_header, contents)
     }
@@ -110,7 +113,7 @@ impl Stopwatch {
     pub(crate) fn next_tick(&self, term: Term) -> Option<Instant> {
         let state = self.lock();
 
-        // The last stamp may be from before an outage, so any calendar timer may be due.
+        // A stamp of another term may be from before an outage, so any calendar timer may be due.
         if state.has_calendar_timers && state.seen.term != term.0 {
             Some(state.seen_at)
         } else {

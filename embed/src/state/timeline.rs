@@ -24,12 +24,20 @@ use crate::format::{envelope::Envelope, keyed::KeyId, markers::TIMELINE};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Timeline {
     clock: Clock,
-    /// The timers that run on the elapsed time, and those that run on the calendar.
+    /// The timers that run on the elapsed time.
     delays: Timers,
+    /// The timers that run on the calendar.
     dates: Timers,
     /// How many timers have ever been scheduled.
     scheduled: u64,
     pub(super) keys: Keys,
+}
+
+/// What [`Timeline::reserve`] changes.
+#[derive(Clone, Copy)]
+pub(super) struct Counters {
+    pub(super) clock: Clock,
+    pub(super) scheduled: u64,
 }
 
 #[derive(prost::Message)]
@@ -67,11 +75,14 @@ impl Timeline {
 
     /// Returns the id of a timer that `entry` schedules. Its command is set separately.
     pub(super) fn reserve(&mut self, entry: Index, delay: Duration) -> TimerId {
-        if entry.0 != self.clock.index {
-            // The entry has no stamp, so it may be much later than the clock says.
+        // An entry without a stamp may be much later than the clock says, so the delay starts at the next stamp.
+        let is_stamped = entry.0 == self.clock.index;
+        if !is_stamped {
             self.clock.pause();
         }
-        let id = TimerId { due: self.clock.elapsed.saturating_add(micros(delay)), number: self.scheduled };
+
+        let due = self.clock.elapsed.saturating_add(micros(delay));
+        let id = TimerId { due, number: self.scheduled };
         self.scheduled += 1;
         id
     }
@@ -83,25 +94,24 @@ impl Timeline {
         id
     }
 
-    /// Returns what [`Timeline::reserve`] changes.
-    pub(super) const fn counters(&self) -> (Clock, u64) {
-        (self.clock, self.scheduled)
+    pub(super) const fn counters(&self) -> Counters {
+        Counters { clock: self.clock, scheduled: self.scheduled }
     }
 
-    pub(super) const fn reset_counters(&mut self, (clock, scheduled): (Clock, u64)) {
-        self.clock = clock;
-        self.scheduled = scheduled;
+    pub(super) const fn reset_counters(&mut self, counters: Counters) {
+        self.clock = counters.clock;
+        self.scheduled = counters.scheduled;
     }
 
     pub(super) fn set(&mut self, id: TimerId, command: &[u8]) {
-        self.timers_like(id).insert(id, command.into());
+        self.timers_for(id).insert(id, command.into());
     }
 
     pub(crate) fn cancel(&mut self, id: TimerId) -> Option<Arc<[u8]>> {
-        self.timers_like(id).remove(id)
+        self.timers_for(id).remove(id)
     }
 
-    const fn timers_like(&mut self, id: TimerId) -> &mut Timers {
+    const fn timers_for(&mut self, id: TimerId) -> &mut Timers {
         if id.is_calendar() { &mut self.dates } else { &mut self.delays }
     }
 
@@ -122,6 +132,7 @@ impl Timeline {
             due.extend(ids.take_while(|id| remaining(*id, self.clock) <= 0).take(limit));
         }
 
+        // Merges the two kinds. Timers that are equally overdue fire in the order in which they were scheduled.
         due.sort_by_key(|id| (remaining(*id, self.clock), id.serial()));
         due.truncate(limit);
         due
@@ -143,7 +154,8 @@ impl Timeline {
 
     /// Returns the time from the last stamp until the first timer is due.
     pub(super) fn until_due(&self) -> Option<Duration> {
-        self.until_first(self.clock).map(|remaining| Duration::from_micros(remaining.try_into().unwrap_or(0)))
+        let remaining = self.until_first(self.clock)?;
+        Some(Duration::from_micros(remaining.try_into().unwrap_or(0)))
     }
 
     /// Returns the time from the last stamp until all timers are due.
@@ -155,7 +167,8 @@ impl Timeline {
     }
 
     fn until_first(&self, clock: Clock) -> Option<i128> {
-        [self.delays.first(), self.dates.first()].into_iter().flatten().map(|id| remaining(id, clock)).min()
+        let first = [self.delays.first(), self.dates.first()].into_iter().flatten();
+        first.map(|id| remaining(id, clock)).min()
     }
 
     pub(super) fn pending_timers(&self) -> usize {
@@ -173,7 +186,8 @@ impl Timeline {
 
     pub(crate) fn write(&self, out: &mut impl Write) -> io::Result<()> {
         let keys = self.keys.count();
-        if self.clock == Clock::NEW && self.scheduled == 0 && keys == 0 {
+        let is_unused = self.clock == Clock::NEW && self.scheduled == 0 && keys == 0;
+        if is_unused {
             return Ok(());
         }
 
@@ -187,6 +201,7 @@ impl Timeline {
             out.write_all(&id.number.to_le_bytes())?;
             write_bytes(command, out)?;
         }
+
         for (key, remembered) in self.keys.iter() {
             out.write_all(key)?;
             out.write_all(&remembered.command_hash.to_le_bytes())?;
@@ -210,6 +225,7 @@ impl Timeline {
             let id = TimerId { due: read_number(input)?, number: read_number(input)? };
             timeline.set(id, read_bytes(input, &mut buffer)?);
         }
+
         for _ in 0..keys {
             let mut key = KeyId::default();
             input.read_exact(&mut key)?;
@@ -231,7 +247,8 @@ fn micros(time: Duration) -> u64 {
 
 /// Returns the µs until a timer is due, which are negative if it is overdue.
 fn remaining(id: TimerId, clock: Clock) -> i128 {
-    i128::from(id.due) - i128::from(if id.is_calendar() { clock.now() } else { clock.elapsed })
+    let now = if id.is_calendar() { clock.now() } else { clock.elapsed };
+    i128::from(id.due) - i128::from(now)
 }
 
 fn write_bytes(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
@@ -248,8 +265,10 @@ fn read_number(input: &mut impl Read) -> io::Result<u64> {
 /// Allocates only as much as the input holds, whatever a damaged length says.
 fn read_bytes<'a>(input: &mut impl Read, buffer: &'a mut Vec<u8>) -> io::Result<&'a [u8]> {
     let length = read_number(input)?;
+
     buffer.clear();
-    if input.take(length).read_to_end(buffer)? as u64 != length {
+    let bytes_read = input.take(length).read_to_end(buffer)?;
+    if bytes_read as u64 != length {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(buffer)
