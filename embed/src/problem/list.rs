@@ -16,48 +16,66 @@ use crate::format::printable;
 /// How long an event that needs no repair stays in the status.
 const MEMORY: Duration = Duration::from_secs(600);
 
-/// A problem's kind, and what tells it from others of that kind.
-type Key = (ProblemKind, &'static str);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Key {
+    kind: ProblemKind,
+    /// What tells the problem from others of its kind.
+    source: &'static str,
+}
 
-/// The latest problem for each key, and when it is forgotten.
+#[derive(Debug)]
+struct Record {
+    problem: Problem,
+    /// `None` if it lasts until it is cleared.
+    expires_at: Option<Instant>,
+}
+
+/// The latest problem for each key.
 #[derive(Debug, Default)]
-pub(crate) struct Problems(Mutex<BTreeMap<Key, (Problem, Option<Instant>)>>);
+pub(crate) struct Problems(Mutex<BTreeMap<Key, Record>>);
 
 impl Problems {
     /// Records a problem that lasts until it is [cleared](Problems::clear).
     pub(crate) fn set(&self, source: &'static str, problem: Problem) {
-        self.lock().insert((problem.kind, source), (problem, None));
+        let key = Key { kind: problem.kind, source };
+        self.lock().insert(key, Record { problem, expires_at: None });
     }
 
-    /// Records something that has happened.
+    /// Records something that has happened. It is forgotten after [`MEMORY`].
     pub(crate) fn note(&self, source: &'static str, problem: Problem) {
-        self.lock().insert((problem.kind, source), (problem, Some(Instant::now() + MEMORY)));
+        let key = Key { kind: problem.kind, source };
+        self.lock().insert(key, Record { problem, expires_at: Some(Instant::now() + MEMORY) });
     }
 
     pub(crate) fn clear(&self, source: &'static str, kind: ProblemKind) {
-        self.lock().remove(&(kind, source));
+        self.lock().remove(&Key { kind, source });
     }
 
     /// Records whether the state could be serialized for `source`. After an `error`, it cannot be `done`.
     pub(crate) fn judge_serialization(&self, source: &'static str, done: &str, error: Option<&impl Display>) {
-        let Some(error) = error else { return self.clear(source, ProblemKind::Unwritable) };
+        let Some(error) = error else {
+            self.clear(source, ProblemKind::Unwritable);
+            return;
+        };
+
         let what = format!("the state cannot be {done}: {}", printable(error));
         let advice = "Correct that value with a command, or its type with a new release";
-
         let problem = Problem::new(ProblemKind::Unwritable, what, advice);
-        if !self.lock().contains_key(&(problem.kind, source)) {
+
+        let is_known = self.lock().contains_key(&Key { kind: problem.kind, source });
+        if !is_known {
             error!("{problem}");
         }
         self.set(source, problem);
     }
 
     pub(crate) fn list(&self) -> Vec<Problem> {
-        let mut problems = self.lock();
-        problems.retain(|_, (_, until)| until.is_none_or(|until| Instant::now() < until));
-        problems.values().map(|(problem, _)| problem.clone()).collect()
+        let mut records = self.lock();
+        records.retain(|_, record| record.expires_at.is_none_or(|expires_at| Instant::now() < expires_at));
+        records.values().map(|record| record.problem.clone()).collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, (Problem, Option<Instant>)>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Record>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -13,9 +13,14 @@ use std::{
 
 use crate::format::printable;
 
+/// What the panic hook records.
+struct LastPanic {
+    message: String,
+    location: String,
+}
+
 thread_local! {
-    /// The message and the location of this thread's last panic.
-    static LAST: RefCell<Option<(String, String)>> = const { RefCell::new(None) };
+    static LAST: RefCell<Option<LastPanic>> = const { RefCell::new(None) };
 }
 
 /// Gets the name of one of the application's tasks, and the message of its panic.
@@ -27,7 +32,8 @@ thread_local! {
     static LISTENER: RefCell<Option<Listener>> = const { RefCell::new(None) };
 }
 
-/// Reports this thread's panics in leader tasks and deliveries, which a node only repeats, until the result is dropped.
+/// Reports this thread's panics in leader tasks and deliveries, until the result is dropped. A node itself only runs such
+/// a task again.
 #[cfg(feature = "virtual-time")]
 #[must_use]
 pub fn on_task_panic(listener: Listener) -> impl Sized {
@@ -37,6 +43,7 @@ pub fn on_task_panic(listener: Listener) -> impl Sized {
             LISTENER.take();
         }
     }
+
     LISTENER.set(Some(listener));
     Guard
 }
@@ -53,7 +60,10 @@ pub(crate) fn record_panic_locations() {
     INSTALLED.call_once(|| {
         let previous = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
-            let last = info.location().map(|at| (message_of(info.payload()).to_owned(), at.to_string()));
+            let last = info.location().map(|location| LastPanic {
+                message: message_of(info.payload()).to_owned(),
+                location: location.to_string(),
+            });
             let _thread_is_ending = LAST.try_with(|cell| cell.replace(last));
             previous(info);
         }));
@@ -82,8 +92,11 @@ pub(crate) async fn catch_task<T>(name: &str, task: impl Future<Output = T>) -> 
 
     #[cfg(feature = "virtual-time")]
     if let Err(panic) = &result {
-        LISTENER
-            .with_borrow(|listener| listener.iter().for_each(|tell| tell(name, message_of(&*panic.payload))));
+        LISTENER.with_borrow(|listener| {
+            if let Some(listener) = listener {
+                listener(name, message_of(&*panic.payload));
+            }
+        });
     }
     result
 }
@@ -92,8 +105,11 @@ impl Panic {
     #[cold]
     fn new(payload: Box<dyn Any + Send>) -> Self {
         // `resume_unwind` calls no hook, so the record may be that of an earlier panic.
-        let last = LAST.take().filter(|(message, _)| message == message_of(&*payload));
-        Self { payload, location: last.map(|(_, location)| location) }
+        let location = match LAST.take() {
+            Some(last) if last.message == message_of(&*payload) => Some(last.location),
+            Some(_) | None => None,
+        };
+        Self { payload, location }
     }
 
     pub(crate) fn resume(self) -> ! {

@@ -56,7 +56,9 @@ impl Backoff {
     }
 
     pub(crate) async fn wait(&mut self) {
-        if self.resumed_at.elapsed() > self.first * MAX_FACTOR {
+        // A task that has run for longer than the longest pause starts again from the shortest.
+        let has_recovered = self.resumed_at.elapsed() > self.first * MAX_FACTOR;
+        if has_recovered {
             self.factor = 1;
         }
         sleep(self.first * self.factor).await;
