@@ -1,4 +1,7 @@
 //! Decides what a node without a usable store does, from its peers' answers. No I/O.
+//!
+//! If a peer is a member of a cluster, the node enters that cluster. If all listed peers are empty, the one with the
+//! lowest address forms a new cluster. In any other case the node waits (decision 37).
 
 use std::collections::BTreeSet;
 
@@ -32,21 +35,22 @@ pub(super) fn decide(settings: &Settings, state: &State, answers: &[Answer]) -> 
     if let Some(copy) = moved::found_original(state, answers) {
         return Step::Stop(copy);
     }
+
     // A node that remembers its cluster never enters another.
-    let members: Vec<(&Address, &Status)> = statuses(answers)
-        .filter(|(_, status)| status.id != 0 && [0, status.cluster].contains(&state.cluster))
-        .collect();
+    let may_enter = |cluster: u64| state.cluster == 0 || state.cluster == cluster;
+    let members: Vec<(&Address, &Status)> =
+        statuses(answers).filter(|(_, status)| status.id != 0 && may_enter(status.cluster)).collect();
     let clusters: BTreeSet<u64> = members.iter().map(|(_, status)| status.cluster).collect();
+
     let Some(&cluster) = clusters.first() else {
-        return if state.is_empty() {
-            form(settings, state, answers)
-        } else {
-            Step::Wait(format!(
-                "no member of its cluster responds ({}). If the cluster was recovered or restored under a new \
-                 id, start this node with an empty directory",
-                summary(answers)
-            ))
-        };
+        if state.is_empty() {
+            return form(settings, state, answers);
+        }
+        return Step::Wait(format!(
+            "no member of its cluster responds ({}). If the cluster was recovered or restored under a new \
+             id, start this node with an empty directory",
+            summary(answers)
+        ));
     };
     if clusters.len() > 1 {
         return Step::Wait(format!(
@@ -54,22 +58,31 @@ pub(super) fn decide(settings: &Settings, state: &State, answers: &[Answer]) -> 
             summary(answers)
         ));
     }
-    if !state.is_replacing && members.iter().any(|(_, status)| status.is_caller_removed) {
+
+    // A removed node stays out, unless its own request for a new id may have caused the removal.
+    let is_removed = members.iter().any(|(_, status)| status.is_caller_removed);
+    if is_removed && !state.is_replacing {
         return Step::Stop(Stopped::Removed(NodeId(state.id)));
     }
-    if let Some(state) = as_founder(state, &members) {
-        return Step::Found(state);
+
+    if let Some(planned) = as_founder(state, &members) {
+        return Step::Found(planned);
     }
-    let sponsors =
-        members.iter().filter(|(_, status)| status.has_leader).map(|(address, _)| (*address).clone());
-    match sponsors.collect::<Vec<_>>() {
-        sponsors if sponsors.is_empty() => Step::Wait(format!(
+
+    // Admission is a membership change, so it needs a leader.
+    let sponsors: Vec<Address> = members
+        .iter()
+        .filter(|(_, status)| status.has_leader)
+        .map(|(address, _)| (*address).clone())
+        .collect();
+    if sponsors.is_empty() {
+        return Step::Wait(format!(
             "the cluster has no leader, and needs a quorum of its other members to admit this node ({}). \
              {LOST_QUORUM}",
             summary(answers)
-        )),
-        sponsors => Step::Join(cluster, sponsors),
+        ));
     }
+    Step::Join(cluster, sponsors)
 }
 
 /// Returns the state of founder number `position`, counted from 0.
@@ -78,14 +91,20 @@ pub(super) fn founder(cluster: u64, founders: Vec<u64>, position: usize, members
     State { cluster, id: position as u64 + 1, founders, members, planned_voters, ..State::default() }
 }
 
-/// Checks whether the cluster was formed with this node's token.
+/// Returns this node's state as a founder, if the cluster was formed with its token and its id is still unused.
 fn as_founder(state: &State, members: &[(&Address, &Status)]) -> Option<State> {
+    if !state.is_empty() {
+        return None;
+    }
+
     let (position, status) = members.iter().find_map(|(_, status)| {
-        let position = status.founders.iter().position(|token| state.is_empty() && *token == state.token)?;
+        let position = status.founders.iter().position(|token| *token == state.token)?;
         Some((position, *status))
     })?;
     let planned = founder(status.cluster, status.founders.clone(), position, status.members.clone());
-    // If the id has run or was removed, this directory is a copy from before the formation.
+
+    // A member's version is 0 until it publishes its record. If this id has done so, or was removed, then this
+    // directory is a copy from before the formation.
     let is_unused =
         |status: &Status| status.members.iter().any(|known| known.id == planned.id && known.version == 0);
     members.iter().all(|(_, status)| is_unused(status)).then_some(planned)
@@ -93,17 +112,41 @@ fn as_founder(state: &State, members: &[(&Address, &Status)]) -> Option<State> {
 
 /// Decides for an empty node that has found no cluster.
 fn form(settings: &Settings, state: &State, answers: &[Answer]) -> Step {
-    let own = settings.advertise.as_ref();
-    if settings.join_only || !settings.peers.is_empty() && own.is_none_or(|own| !settings.peers.contains(own))
-    {
+    let own_address = settings.advertise.as_ref();
+    let lists_itself = own_address.is_some_and(|own| settings.peers.contains(own));
+    let lists_only_others = !settings.peers.is_empty() && !lists_itself;
+    if settings.join_only || lists_only_others {
         let why = if settings.join_only { "it may only join" } else { "it is not in its own peer list" };
         return Step::Wait(format!(
             "it found no cluster to join, and forms none because {why} ({})",
             summary(answers)
         ));
     }
-    let list: Vec<String> = settings.peers.iter().map(ToString::to_string).collect();
-    let objection = |(address, status): &Answer| match status {
+
+    // A majority of empty peers is not enough: the only node with data may be the one that does not answer.
+    let peer_list: Vec<String> = settings.peers.iter().map(ToString::to_string).collect();
+    let objections: Vec<String> = answers.iter().filter_map(|answer| objection(&peer_list, answer)).collect();
+    if !objections.is_empty() {
+        return Step::Wait(format!(
+            "a new cluster needs all listed peers to be empty ({})",
+            objections.join("; ")
+        ));
+    }
+
+    // Only one node decides, so that the founders cannot disagree about who they are.
+    if let Some(first) = settings.peers.first()
+        && Some(first) != own_address
+    {
+        return Step::Wait(format!("{first} is about to form the cluster"));
+    }
+
+    let other_tokens = statuses(answers).map(|(_, status)| status.token);
+    Step::Form([state.token].into_iter().chain(other_tokens).collect())
+}
+
+/// Returns why a peer cannot found a cluster of `peer_list`, or `None` if it is empty and has the same list.
+fn objection(peer_list: &[String], (address, answer): &Answer) -> Option<String> {
+    match answer {
         Ok(status) if status.address != address.host_port() => Some(format!(
             "{address} advertises itself as {:?}: write it the same way everywhere",
             status.address
@@ -112,27 +155,12 @@ fn form(settings: &Settings, state: &State, answers: &[Answer]) -> Step {
         Ok(status) if status.token != 0 && status.peers.is_empty() => {
             Some(format!("{address} may only join"))
         }
-        Ok(status) if status.token != 0 && status.peers != list => Some(format!(
+        Ok(status) if status.token != 0 && status.peers != peer_list => Some(format!(
             "{address} has another peer list, {:?}: give all nodes the same",
             status.peers.join(",")
         )),
         Ok(status) if status.token != 0 => None,
-        status => Some(format!("{address}: {}", describe(status))),
-    };
-    let objections: Vec<String> = answers.iter().filter_map(objection).collect();
-    if !objections.is_empty() {
-        return Step::Wait(format!(
-            "a new cluster needs all listed peers to be empty ({})",
-            objections.join("; ")
-        ));
-    }
-    match settings.peers.first() {
-        // Only one node decides, so that the founders cannot disagree about who they are.
-        Some(first) if Some(first) != own => Step::Wait(format!("{first} is about to form the cluster")),
-        _ => {
-            let others = statuses(answers).map(|(_, status)| status.token);
-            Step::Form([state.token].into_iter().chain(others).collect())
-        }
+        _ => Some(format!("{address}: {}", describe(answer))),
     }
 }
 

@@ -18,16 +18,21 @@ use crate::{
     members::Record,
 };
 
-/// The new contents of the node file, or the reason to try again.
+/// The result of trying to enter a cluster: the new contents of the node file, or the reason to try again. In a
+/// `Result<Attempt>`, the outer error ends the start.
 pub(super) type Attempt = Result<State, String>;
 
 /// Returns once the node file holds an identity and the plan for its store.
 pub(super) async fn enter(presence: &Presence) -> Result<()> {
     draw_token(presence).await?;
-    if presence.environment.network.is_some() && presence.contacts().is_empty() {
-        // A cluster that has a member at this address calls within this time.
+
+    let has_peer_port = presence.environment.network.is_some();
+    if has_peer_port && presence.contacts().is_empty() {
+        // This node lists nobody, but a cluster may have a member at its address. That cluster's patrol calls within
+        // this time, and the node then joins it instead of forming its own (decision 42).
         sleep(patrol::INTERVAL * 3 / 2).await;
     }
+
     let mut waiting = Waiting::begin(&presence.settings);
     loop {
         match round(presence).await? {
@@ -44,9 +49,12 @@ pub(super) async fn enter(presence: &Presence) -> Result<()> {
 pub(super) async fn draw_token(presence: &Presence) -> Result<()> {
     let token = presence.random();
     let address = presence.settings.address();
+
     presence
         .commit(|state| {
-            if state.is_empty() && (state.token == 0 || state.token_address != address) {
+            // A copy of the directory at another address must not share the token of the original.
+            let needs_token = state.token == 0 || state.token_address != address;
+            if state.is_empty() && needs_token {
                 state.token = token;
                 state.token_address = address;
             }
@@ -59,31 +67,48 @@ async fn round(presence: &Presence) -> Result<Attempt> {
     let round = presence.begin_round();
     let contacts = presence.contacts();
     let mut answers = presence.probe(contacts.iter().cloned().chain(presence.callers())).await;
-    // A cluster without a leader must not keep a whole peer list from forming a new one.
-    let expects_this_node =
-        |it: &Status| it.id != 0 && it.knows_caller && (it.has_leader || contacts.is_empty());
+
+    // The status of a caller that is not a contact counts only if it is a member that expects this node. If this node
+    // has contacts, the caller also needs a leader: a cluster without one must not keep a whole peer list from forming
+    // a new one.
+    let expects_this_node = |status: &Status| {
+        let may_delay_formation = status.has_leader || contacts.is_empty();
+        status.id != 0 && status.knows_caller && may_delay_formation
+    };
     answers.retain(|(address, status)| {
         contacts.contains(address) || status.as_ref().map_or(true, expects_this_node)
     });
+
     follow_answers(presence, round, &answers).await
 }
 
 /// Takes the step that follows from the answers of `round`.
 pub(super) async fn follow_answers(presence: &Presence, round: Round, answers: &[Answer]) -> Result<Attempt> {
     let state = presence.state();
-    match decide(&presence.settings, &state, answers) {
+    let step = decide(&presence.settings, &state, answers);
+
+    // A node must stop claiming to be empty before it enters a cluster.
+    if matches!(step, Step::Found(_) | Step::Form(_) | Step::Join(..)) {
+        let may_act = presence.act(round);
+        if !may_act {
+            return Ok(Err("the cluster is being formed".into()));
+        }
+    }
+
+    match step {
         Step::Wait(why) => Ok(Err(why)),
         Step::Stop(why) => {
-            presence.commit(|state| state.is_copy |= matches!(why, Stopped::Copy { .. })).await?;
+            let is_copy = matches!(why, Stopped::Copy { .. });
+            presence.commit(|state| state.is_copy |= is_copy).await?;
             Err(why.into())
         }
-        _ if !presence.act(round) => Ok(Err("the cluster is being formed".into())),
         Step::Found(planned) => {
             info!(cluster = %ClusterId(planned.cluster), node = planned.id, "the cluster was formed");
             Ok(Ok(planned))
         }
         Step::Form(tokens) => Ok(form(presence, tokens).await),
         Step::Join(cluster, sponsors) => {
+            // The sponsor may remove the former id. If its response is lost, that removal must not stop this node.
             presence.commit(|state| state.is_replacing = state.id != 0).await?;
             join(presence, cluster, &sponsors, state.id).await
         }
@@ -94,6 +119,7 @@ pub(super) async fn follow_answers(presence: &Presence, round: Round, answers: &
 /// between the two rounds, at which none of them knew of any cluster.
 pub(super) async fn confirm_empty(presence: &Presence, tokens: Vec<(Address, u64)>) -> Result<(), String> {
     let Some(network) = &presence.environment.network else { return Ok(()) };
+
     let requests = tokens.into_iter().map(|(address, token)| (address, Request::Confirm(token)));
     for (address, status) in protocol::ask_all(network, requests.collect()).await {
         status.map_err(|why| format!("{address} did not confirm that it is empty: {why}"))?;
@@ -104,6 +130,8 @@ pub(super) async fn confirm_empty(presence: &Presence, tokens: Vec<(Address, u64
 /// Plans a new cluster of the listed peers, which have these tokens.
 async fn form(presence: &Presence, tokens: Vec<u64>) -> Attempt {
     let settings = &presence.settings;
+
+    // The first token is this node's own.
     let others = settings.others().cloned().zip(tokens.iter().copied().skip(1)).collect();
     confirm_empty(presence, others).await?;
 
@@ -112,9 +140,11 @@ async fn form(presence: &Presence, tokens: Vec<u64>) -> Attempt {
         peer_urls: vec![address.url().into()],
         ..Record::default()
     };
+    let members = (1..).zip(&settings.peers).map(record).collect();
+
     let cluster = presence.random();
     info!(cluster = %ClusterId(cluster), nodes = tokens.len(), "forming a new cluster");
-    Ok(founder(cluster, tokens, 0, (1..).zip(&settings.peers).map(record).collect()))
+    Ok(founder(cluster, tokens, 0, members))
 }
 
 /// Asks each of `sponsors` in turn for an id in `cluster`.
@@ -129,15 +159,9 @@ pub(super) async fn join(
         match ask_to_join(presence, sponsor, cluster, former_id).await {
             Ok(Welcome { id, voters: planned_voters, members, origin, avoided }) => {
                 info!(cluster = %ClusterId(cluster), node = id, "joining the cluster");
-                return Ok(Ok(State {
-                    cluster,
-                    id,
-                    members,
-                    planned_voters,
-                    origin,
-                    avoided,
-                    ..State::default()
-                }));
+                let planned =
+                    State { cluster, id, members, planned_voters, origin, avoided, ..State::default() };
+                return Ok(Ok(planned));
             }
             Err(Refusal { why, is_final: true }) => {
                 return Err(Error::Start(format!("this node cannot join: {why}")));
@@ -145,6 +169,7 @@ pub(super) async fn join(
             Err(Refusal { why, .. }) => refusals.push(format!("{sponsor}: {why}")),
         }
     }
+
     Ok(Err(format!("the cluster has not admitted it ({})", refusals.join("; "))))
 }
 
@@ -155,12 +180,16 @@ async fn ask_to_join(
     former_id: u64,
 ) -> Result<Welcome, Refusal> {
     let network = presence.environment.network.as_deref().ok_or("this node has no peer port")?;
+
+    // The sponsor probes the advertised address, and expects to find this number there.
     let attempt = presence.random();
     presence.set_phase(Phase::Busy(attempt));
+
     // The default name depends on the id, so the node publishes it later.
     let name = presence.settings.name.clone().unwrap_or_default();
     let record = Some(Record { name, ..presence.settings.record(0) });
     let request = Request::Join(Join { cluster, attempt, record, former_id });
+
     match protocol::call(network, sponsor, request, JOIN_TIMEOUT + QUICK).await? {
         Response::Welcome(welcome) if welcome.id != 0 && !welcome.voters.is_empty() => Ok(welcome),
         _ => Err("unexpected response".into()),

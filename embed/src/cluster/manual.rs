@@ -18,7 +18,7 @@ use super::{
     system::{self, STORE_CACHE},
 };
 use crate::{
-    env::BoxedFuture,
+    env::{BoxedFuture, state_dir::Contents},
     error::{Error, Result, Stopped},
     members::{
         Expelled, NewStore, Options, Peers,
@@ -26,10 +26,10 @@ use crate::{
     },
 };
 
-/// Exists while the cluster may not know of the store.
+/// A marker file that exists while the cluster may not know of the store.
 const NEW: &str = "new";
 
-/// Holds the reason why the store must not be used: its id had an earlier one.
+/// A marker file that says why the store must not be used: an earlier store had the same node id.
 const REFUSED: &str = "refused";
 
 /// The identity of a member that the server's `--id` configures. Not a stable interface.
@@ -50,6 +50,12 @@ pub enum FirstStart {
     Bootstrap,
     /// The node has been added to a running cluster.
     Join,
+}
+
+/// The store that a first start creates.
+struct Creation {
+    how: FirstStart,
+    voters: Membership,
 }
 
 /// Adjusts Raft's settings.
@@ -77,21 +83,22 @@ async fn run(
 ) -> Result<AnyMember> {
     let Manual { id, members: mut options, first_start } = manual;
     let identity = Identity { cluster: options.cluster.into(), node: id };
-    // A mistake must leave no directory behind.
-    let creation =
-        first_start.map(|how| voters(how, id, &options).map(|voters| (how, voters))).transpose()?;
-    if creation.is_none() && !dir.is_dir() {
-        return Err(explain(&dir, &storage::Error::Missing { dir: dir.clone() }));
-    }
-    let presence = Presence::load(
-        settings,
-        system::environment(dir.clone(), crate::env::state_dir::Contents::Nothing, None, None, None).await?,
-    )
-    .await?;
+
+    // Check the settings before the directory is created, so that a mistake leaves none behind.
+    let creation = match first_start {
+        Some(how) => Some(Creation { how, voters: voters(how, id, &options)? }),
+        None if dir.is_dir() => None,
+        None => return Err(explain(&dir, &storage::Error::Missing { dir: dir.clone() })),
+    };
+    let environment = system::environment(dir.clone(), Contents::Nothing, None, None, None).await?;
+    let presence = Presence::load(settings, environment).await?;
+
     // Opening can take seconds, during which the transport must keep answering peers.
     let path = dir.clone();
     let opened = spawn_blocking(move || {
-        creation.map_or(Ok(()), |(how, voters)| create(&path, identity, how, voters))?;
+        if let Some(creation) = creation {
+            create(&path, identity, creation)?;
+        }
         open(&path, identity)
     });
     let store = opened.await.map_err(|error| Error::Start(format!("can't open the store: {error}")))??;
@@ -101,11 +108,14 @@ async fn run(
         builder = builder.transport(transport.clone());
     }
     let node = tune(builder).start(machine).await.map_err(|error| Error::Start(error.to_string()))?;
+
     let marker = dir.join(NEW);
-    let noted = fs::metadata(&marker).ok();
-    options.new_store =
-        noted.map(|noted| NewStore { may_be_registered: noted.len() > 0, marker: Some(marker) });
+    options.new_store = match fs::metadata(&marker) {
+        Ok(metadata) => Some(NewStore { may_be_registered: metadata.len() > 0, marker: Some(marker) }),
+        Err(_) => None,
+    };
     options.max_learners = presence.settings.max_learners;
+
     let client = Client { node, cluster: options.cluster, registry };
     Ok(AnyMember::supervised(presence, client, options, Some(Arc::from(dir))))
 }
@@ -117,6 +127,7 @@ pub(super) fn stop_reason(dir: &Path, id: NodeId, expelled: Expelled) -> Stopped
         Expelled::Unknown => return Stopped::NotAMember(id),
         Expelled::IdReused => Stopped::IdReused(id),
     };
+
     if let Err(error) = fs::write(dir.join(REFUSED), format!("{reason}\n")) {
         warn!(%error, "this store must not be used again, but the marker file can't be written");
     }
@@ -135,7 +146,7 @@ fn voters(how: FirstStart, id: NodeId, options: &Options) -> Result<Membership> 
     Ok(Membership::of_voters(voters))
 }
 
-fn create(dir: &Path, identity: Identity, how: FirstStart, voters: Membership) -> Result<()> {
+fn create(dir: &Path, identity: Identity, Creation { how, voters }: Creation) -> Result<()> {
     let marker = dir.join(NEW);
     let is_empty = || matches!(RedbStore::identity_in(dir), Ok(None));
     if is_empty() {
@@ -144,11 +155,13 @@ fn create(dir: &Path, identity: Identity, how: FirstStart, voters: Membership) -
         File::create(&marker)
             .map_err(|error| Error::Start(format!("can't write {}: {error}", marker.display())))?;
     }
+
     let created =
         RedbStore::create(dir, identity, &[(GroupId::default(), voters)]).and_then(RedbStore::close);
     if created.is_err() && is_empty() {
         let _best_effort = fs::remove_file(&marker);
     }
+
     created.map_err(|error| match error {
         storage::Error::AlreadyBootstrapped { .. } => {
             let flag = if how == FirstStart::Join { "--join" } else { "--bootstrap" };
@@ -162,6 +175,7 @@ fn open(dir: &Path, identity: Identity) -> Result<RedbStore> {
     if let Ok(why) = fs::read_to_string(dir.join(REFUSED)) {
         return Err(Error::Start(format!("{}: {}", dir.display(), why.trim())));
     }
+
     let options = storage::Options::default().cache_bytes(STORE_CACHE);
     RedbStore::open_with(options, dir, identity).map_err(|error| explain(dir, &error))
 }

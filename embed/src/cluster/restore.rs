@@ -1,8 +1,10 @@
 //! Creates the store of a new cluster from a backup, on only one of the nodes that were given it (decision 37).
 //!
-//! The rule is that of a formation. The node first stops claiming to be empty, and then has every peer confirm that it
-//! is. Of two nodes that try this at once, at most one succeeds. A node claims to be empty only after it has looked at
-//! its disk, so the restored store keeps the others from restoring, also across crashes.
+//! A restore takes the same two rounds as forming a cluster. The node first stops claiming to be empty, and then asks
+//! every peer to confirm that the peer is still empty. So of two nodes that try this at once, at most one succeeds.
+//!
+//! A node claims to be empty only after it has looked at its disk. So a restored store keeps the other nodes from
+//! restoring, even if its node crashes and restarts.
 
 use quorate_core::NodeId;
 use quorate_runtime_tokio::AnyMachine;
@@ -47,11 +49,14 @@ pub(super) async fn restore_or_join(
     loop {
         let round = presence.begin_round();
         let mut answers = presence.probe(presence.contacts()).await;
+
         // An alias in the peer list can lead a node to itself.
         answers.retain(|(_, status)| !status.as_ref().is_ok_and(|status| status.address == own_address));
         refuse_other_data(backup, &answers)?;
 
-        let why = if statuses(&answers).any(|(_, status)| status.id != 0) {
+        // After that check, any member among the peers runs a cluster from the same backup.
+        let is_restored_elsewhere = statuses(&answers).any(|(_, status)| status.id != 0);
+        let why = if is_restored_elsewhere {
             match follow_answers(presence, round, &answers).await? {
                 Ok(planned) => return presence.commit(|state| *state = planned).await,
                 Err(why) => why,
@@ -81,15 +86,17 @@ async fn claim(presence: &Presence, round: Round, answers: &[Answer]) -> Result<
         return Err(format!("{address} is about to restore the backup"));
     }
 
-    if !presence.act(round) {
+    let may_act = presence.act(round);
+    if !may_act {
         return Err("a peer is about to create the cluster".into());
     }
+
     let tokens = statuses(answers).map(|(address, status)| (address.clone(), status.token));
     confirm_empty(presence, tokens.collect()).await
 }
 
 async fn create_store(presence: &Presence, backup: &Verified, archive: ArchiveReader) -> Result<()> {
-    // The old cluster's nodes may still run, with writes that the backup lacks.
+    // The cluster gets a new id, because the old cluster's nodes may still run, with writes that the backup lacks.
     let cluster = presence.random();
     let identity = Identity { cluster: cluster.into(), node: NodeId(1) };
 
@@ -102,15 +109,19 @@ async fn create_store(presence: &Presence, backup: &Verified, archive: ArchiveRe
     Ok(())
 }
 
+/// Fails if a peer runs a cluster that does not come from `backup`, or is about to restore another backup.
 fn refuse_other_data(backup: &Verified, answers: &[Answer]) -> Result<()> {
     for (address, status) in statuses(answers) {
-        if status.id != 0 && status.standing.is_none_or(|standing| standing.origin != backup.fingerprint) {
+        let is_member = status.id != 0;
+        let is_from_backup = status.standing.is_some_and(|standing| standing.origin == backup.fingerprint);
+        if is_member && !is_from_backup {
             return Err(backup.refusal(
                 &format_args!("the peer {address} runs cluster {}, which has other data", ClusterId(status.cluster)),
                 "To replace that cluster, first stop all its nodes and empty their directories. To join it, remove \
                  `restore`",
             ));
         }
+
         if status.restores != 0 && status.restores != backup.fingerprint {
             return Err(backup.refusal(
                 &format_args!("the peer {address} was given another backup"),

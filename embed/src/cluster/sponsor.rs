@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::NodeId;
+use quorate_core::{Membership, NodeId};
 use quorate_runtime_tokio::BoxFuture;
 use tokio::{sync::Mutex, time::timeout};
 use tracing::info;
@@ -24,6 +24,7 @@ use crate::{
     },
 };
 
+/// The [`Sponsor`] of a running member.
 pub(super) struct Admission {
     pub(super) client: Client,
     pub(super) network: Arc<dyn Network>,
@@ -85,80 +86,131 @@ fn is_gone(list: &MemberList, cluster: u64, id: u64, address: &Address) -> bool 
 
 impl Admission {
     async fn run(&self, join: Join) -> Result<Welcome, Refusal> {
-        let (client, node) = (&self.client, &self.client.node);
+        let client = &self.client;
         let record = join.record.filter(|record| record.version > 0).ok_or("the request has no record")?;
         let address = Address::all_of(&record).next().ok_or("the request has no address")?;
         if join.cluster != client.cluster {
             return Err("it belongs to another cluster".into());
         }
-        let version = record.version;
-        let read =
-            client.read(move |registry| (registry.member_list().clone(), registry.check_joiner(version)));
-        let (list, is_supported) = read.await?;
-        is_supported.map_err(|why| Refusal { why, is_final: true })?;
-        if list.cluster != client.cluster || without_address(&list, &self.known).is_some() {
-            return Err("the member list is being initialized".into());
-        }
-        let raft = node.status().await?.raft.membership;
+
+        let list = self.read_list_for_joiner(record.version).await?;
+        let membership = client.node.status().await?.raft.membership;
 
         // A member may be removed only if the caller is what now runs at its address. The list was read before
         // this check, so a delayed request cannot remove the member that the caller has since become.
-        let found = protocol::ask(&*self.network, &address, Request::Probe(Caller::default())).await;
+        let probed = protocol::ask(&*self.network, &address, Request::Probe(Caller::default())).await;
         let found =
-            found.map_err(|why| format!("it cannot reach the advertised address {address}: {why}"))?;
+            probed.map_err(|why| format!("it cannot reach the advertised address {address}: {why}"))?;
         if join.attempt == 0 || found.attempt != join.attempt {
             return Err(format!("another node is running at the advertised address {address}").into());
         }
 
-        // Raft would promote the node even if it should take a seat over, or stand by.
+        let id = self.reserve_id(&list, &membership, &record, &address, join.former_id).await?;
+
+        // Only one claim of an id can succeed, so no two stores get the same id.
+        client.propose(0, Change::Claim(Record { id: id.0, ..record })).await?;
+        info!(node = %client.node.id(), "admitted node {id} at {address}");
+
+        self.welcome(id).await
+    }
+
+    /// Reads the member list linearizably, and checks that the cluster can admit a node with this [`Record::version`].
+    async fn read_list_for_joiner(&self, version: u32) -> Result<MemberList, Refusal> {
+        let read = self
+            .client
+            .read(move |registry| (registry.member_list().clone(), registry.check_joiner(version)));
+        let (list, version_check) = read.await?;
+        version_check.map_err(|why| Refusal { why, is_final: true })?;
+
+        let is_initialized =
+            list.cluster == self.client.cluster && without_address(&list, &self.known).is_none();
+        if !is_initialized {
+            return Err("the member list is being initialized".into());
+        }
+        Ok(list)
+    }
+
+    /// Returns an unclaimed id for the node at `address`, and removes any other member that has this address.
+    async fn reserve_id(
+        &self,
+        list: &MemberList,
+        membership: &Membership,
+        record: &Record,
+        address: &Address,
+        former_id: u64,
+    ) -> Result<NodeId, Refusal> {
+        let client = &self.client;
+        let own_id = client.node.id();
+
+        // After `Kind::Add`, Raft promotes the node once it has caught up, even if it should take over another member's
+        // seat or be a standby (decision 56). `Kind::Join` prevents that, but every member's release must know it.
         let has_standbys = client.inspect(|registry| registry.has_standbys()).await?;
         let mut kind = if has_standbys { Kind::Join } else { Kind::Add };
+
         let mut reserved = None;
         let holders: Vec<&Record> = list.members.iter().filter(|member| address.belongs_to(member)).collect();
         for holder in &holders {
             let id = NodeId(holder.id);
+
             // A member that has just moved may not have published its new address yet.
-            if id == node.id() || self.is_connected(id.0) {
+            if id == own_id || self.is_connected(id.0) {
                 return Err(format!("node {id} was last at {address}, and is still connected").into());
             }
-            let is_joining = raft.joining().contains(&id)
-                || list.joining.iter().chain(&list.standbys).any(|it| *it == id.0);
-            if raft.learners().contains(&id) && !is_joining {
+
+            // The successor of a learner that was never meant to vote does not vote either.
+            let may_become_voter = membership.joining().contains(&id)
+                || list.joining.contains(&id.0)
+                || list.standbys.contains(&id.0);
+            if membership.learners().contains(&id) && !may_become_voter {
                 kind = Kind::AddLearner;
             }
-            // A founder is a voter from the start, and may have voted without publishing its record.
-            // If it has lost its seat since, it is a standby.
-            let may_have_voted = raft.is_voter(id) || list.standbys.contains(&id.0);
-            if holder.version == 0 && !may_have_voted && holder.id != join.former_id && reserved.is_none() {
+
+            // The node takes an id that was added for its address, if no store has used it. A missing record does not
+            // prove that for a founder, which is a voter from the start and may have voted without publishing one.
+            // A founder that has lost its seat since is a standby.
+            let may_have_voted = membership.is_voter(id) || list.standbys.contains(&id.0);
+            let is_unused = holder.version == 0 && !may_have_voted && holder.id != former_id;
+            if is_unused && reserved.is_none() {
                 reserved = Some(id);
-            } else if kind == Kind::AddLearner
-                && holders.len() == 1
-                && client.inspect(|registry| registry.can_replace_learner()).await?
-            {
-                // After a separate removal, an interrupted attempt would leave no trace that the node must not vote.
-                info!(node = %node.id(), "replacing node {id}, because the learner at {address} has lost its state");
-                let urls = holder.peer_urls.iter().filter(|url| Address::parse(url).as_ref() == Ok(&address));
-                reserved = Some(client.request(kind, holder.id, urls.cloned().collect()).await?);
+                continue;
+            }
+
+            // A learner is replaced in one change if possible. After a separate removal, an interrupted attempt would
+            // leave no trace that the node must not vote.
+            let is_only_learner = kind == Kind::AddLearner && holders.len() == 1;
+            let can_replace =
+                is_only_learner && client.inspect(|registry| registry.can_replace_learner()).await?;
+            if can_replace {
+                info!(node = %own_id, "replacing node {id}, because the learner at {address} has lost its state");
+                let urls = holder.peer_urls.iter().filter(|url| Address::parse(url).as_ref() == Ok(address));
+                let successor = client.request(kind, holder.id, urls.cloned().collect()).await?;
+                reserved = Some(successor);
             } else {
-                info!(node = %node.id(), "removing node {id}, because the node at {address} has lost its state");
+                info!(node = %own_id, "removing node {id}, because the node at {address} has lost its state");
                 client.request(Kind::Remove, holder.id, Vec::new()).await?;
             }
         }
-        let id = match reserved {
-            Some(id) => id,
-            None => client.request(kind, 0, record.peer_urls.clone()).await?,
-        };
-        // Only one request can succeed here, so no two stores get the same id.
-        client.propose(0, Change::Claim(Record { id: id.0, ..record })).await?;
-        info!(node = %node.id(), "admitted node {id} at {address}");
 
-        let mut members = client.inspect(|registry| registry.member_list().members.clone()).await?;
+        match reserved {
+            Some(id) => Ok(id),
+            None => Ok(client.request(kind, 0, record.peer_urls.clone()).await?),
+        }
+    }
+
+    /// Returns what the new member `id` needs to create its store and to find the others.
+    async fn welcome(&self, id: NodeId) -> Result<Welcome, Refusal> {
+        let node = &self.client.node;
+        let mut members = self.client.inspect(|registry| registry.member_list().members.clone()).await?;
+
         // This node may have started with a new address that it has not published yet.
         if let Some(own) = self.known.iter().find(|known| known.id == node.id().0) {
-            members.iter_mut().filter(|member| member.id == own.id).for_each(|member| member.clone_from(own));
+            for member in members.iter_mut().filter(|member| member.id == own.id) {
+                member.clone_from(own);
+            }
         }
-        let raft = node.status().await?.raft.membership;
-        let voters = raft.voters().iter().filter(|voter| **voter != id).map(|voter| voter.0).collect();
+
+        let membership = node.status().await?.raft.membership;
+        let voters = membership.voters().iter().filter(|voter| **voter != id).map(|voter| voter.0).collect();
         Ok(Welcome { id: id.0, voters, members, ..Welcome::default() })
     }
 }

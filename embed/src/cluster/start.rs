@@ -1,6 +1,6 @@
 //! Starts a member: opens its store, or obtains an identity and creates one.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use quorate_core::{NodeId, Store as _};
 use quorate_runtime_tokio::{self as runtime, AnyMachine, BoxFuture, StartError};
@@ -35,7 +35,7 @@ pub(crate) type RaftBuilder = runtime::Builder<AnyMachine>;
 pub(crate) struct Start {
     presence: Arc<Presence>,
     registry: RegistryType,
-    /// The backup that the data must come from, until that is certain.
+    /// The backup that the data must come from. It is taken once the directory has been opened.
     backup: Option<Verified>,
     /// The node has already lost a store during this start.
     has_replaced_itself: bool,
@@ -82,6 +82,7 @@ impl Start {
                 }
             }
         };
+
         match steps.await {
             Ok(member) => Ok(member),
             Err(error) => Err(self.fail(error).await),
@@ -98,7 +99,7 @@ impl Start {
         })
     }
 
-    /// Goes on until the start needs a state machine. A node without a store first forms or joins a cluster.
+    /// Continues the start until it needs a state machine. A node without a store first forms or joins a cluster.
     fn prepare(&mut self) -> BoxedFuture<'_, Result<(Purpose, MachineContext)>> {
         Box::pin(async {
             loop {
@@ -141,8 +142,11 @@ impl Start {
 
         match self.backup.take() {
             Some(backup) if is_empty => Ok(Some(backup)),
-            Some(backup) => restore::check_origin(presence, &backup).map(|()| None),
-            // Otherwise the nodes would form an empty cluster in place of the restored one.
+            Some(backup) => {
+                restore::check_origin(presence, &backup)?;
+                Ok(None)
+            }
+            // If this start went on, the nodes would form an empty cluster in place of the restored one.
             None if is_empty && disk.has_unfinished_restore() => Err(Error::Start(format!(
                 "{}: a restore into this directory was interrupted. Repeat it, or empty the directory to start \
                  without the backup",
@@ -166,26 +170,31 @@ impl Start {
         Box::pin(async move {
             let node = match builder.start(machine).await {
                 Ok(node) => node,
-                Err(error) => match Loss::at_start(&error) {
-                    Some(loss) => {
-                        // Joining again may take any time, and this transport belongs to the former id.
-                        drop(transport);
-                        return self.replace_itself(loss).await.map(|()| None);
-                    }
-                    None => return Err(self.explain(error).await),
-                },
+                Err(error) => {
+                    let Some(loss) = Loss::at_start(&error) else { return Err(self.explain(error).await) };
+
+                    // Joining again may take any time, and this transport belongs to the former id.
+                    drop(transport);
+                    self.replace_itself(loss).await?;
+                    return Ok(None);
+                }
             };
 
             let presence = &self.presence;
             let client = Client { node, cluster: presence.state().cluster, registry: self.registry };
-            let Some(planned) = rival::settle(presence, &client).await.transpose() else {
-                return Ok(Some(AnyMember::new(presence, client, transport)));
-            };
-
-            client.node.shutdown().await;
-            let planned = planned?;
-            presence.commit(|state| *state = planned).await?;
-            Ok(None)
+            match rival::settle(presence, &client).await {
+                Ok(None) => Ok(Some(AnyMember::new(presence, client, transport))),
+                // Another cluster has admitted this node.
+                Ok(Some(planned)) => {
+                    client.node.shutdown().await;
+                    presence.commit(|state| *state = planned).await?;
+                    Ok(None)
+                }
+                Err(error) => {
+                    client.node.shutdown().await;
+                    Err(error)
+                }
+            }
         })
     }
 
@@ -200,9 +209,11 @@ impl Start {
             ));
         }
 
-        // Peers provide no snapshot to a node that they have removed or replaced.
-        let is_store = matches!(error, StartError::Store(_));
-        let mut answers = presence.probe(presence.contacts().into_iter().filter(|_| is_store)).await;
+        // A start may need a snapshot from a peer, and peers provide none to a node that they have removed or replaced.
+        // So after an error of the store, ask them whether that is the cause.
+        let is_store_error = matches!(error, StartError::Store(_));
+        let targets = if is_store_error { presence.contacts() } else { BTreeSet::new() };
+        let mut answers = presence.probe(targets).await;
         match patrol::stop_if_superseded(presence, &mut answers).await {
             Some(stopped) => stopped.into(),
             None => Error::Start(format!("{dir}: {error}")),
@@ -214,7 +225,8 @@ impl Start {
         let presence = &self.presence;
         let dir = presence.environment.disk.describe();
 
-        // A disk that loses a new store at once would otherwise make the node replace itself forever.
+        // A node replaces itself only once per start. Otherwise a disk that loses each new store would make it do so
+        // forever.
         let has_peers = presence.environment.network.is_some() && !presence.contacts().is_empty();
         if self.has_replaced_itself || !has_peers {
             return Err(Error::Start(format!("{dir}: {message}")));
@@ -222,9 +234,11 @@ impl Start {
 
         warn!(dir, "{cause}. This node keeps its files, and will rejoin under a new id");
         presence.set_phase(Phase::Busy(0));
+
         // A damaged store without a node file has no known cluster, but the node is not empty either.
         presence.commit(|state| state.lost |= state.is_empty()).await?;
         self.has_replaced_itself = true;
+
         enter(presence).await
     }
 
@@ -242,13 +256,17 @@ impl Start {
 
 /// Returns the context of a state machine that will run on `store`. Without a store, it only tries a backup.
 fn machine_context(presence: &Presence, store: Option<&RedbStore>) -> MachineContext {
-    let identities = store.into_iter().flat_map(|store| {
-        let former = store.former_clusters().iter().map(|&cluster| Identity { cluster, ..store.identity() });
-        [store.identity()].into_iter().chain(former)
-    });
+    let mut identities = Vec::new();
+    if let Some(store) = store {
+        identities.push(store.identity());
+        for &cluster in store.former_clusters() {
+            identities.push(Identity { cluster, ..store.identity() });
+        }
+    }
+
     MachineContext {
         disk: presence.environment.disk.clone(),
-        identities: identities.collect(),
+        identities,
         recorded_hash: store.and(presence.state().recorded_hash),
     }
 }
@@ -257,20 +275,24 @@ fn machine_context(presence: &Presence, store: Option<&RedbStore>) -> MachineCon
 fn raft_builder(presence: &Presence, store: RedbStore) -> (RaftBuilder, Option<Arc<dyn PeerControl>>) {
     let state = presence.state();
     let id = NodeId(state.id);
+
     let mut builder = runtime::Node::builder(id);
     #[cfg(feature = "virtual-time")]
     if let Some(host) = presence.environment.clock.host(id) {
         builder = builder.virtual_host(host);
     }
     builder = builder.with_config(presence.settings.config.clone()).store(store);
+
     let Some(network) = &presence.environment.network else { return (builder, None) };
     let transport = network.transport(state.cluster, id);
+
     // Starting may already need a peer, to repair a snapshot.
     for member in state.others() {
         let is_allowed =
             |url: &&String| Address::parse(url).is_ok_and(|at| presence.may_contact(member.id, &at));
-        addresses(member.peer_urls.iter().filter(is_allowed))
-            .map(|address| transport.set_peer(NodeId(member.id), address));
+        if let Some(address) = addresses(member.peer_urls.iter().filter(is_allowed)) {
+            transport.set_peer(NodeId(member.id), address);
+        }
     }
     (builder.transport(transport.clone()), Some(transport))
 }

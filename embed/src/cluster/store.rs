@@ -36,7 +36,8 @@ impl Loss {
         Some(Self { cause, message: error.to_string() })
     }
 
-    /// Like [`Loss::in_store`]. Any other mismatch needs an operator: this node may have the only intact copy.
+    /// Like [`Loss::in_store`], for an error from starting Raft. A [`StateMismatch`] other than `Lost` is no loss. It
+    /// needs an operator, because this node may have the only intact copy.
     pub(super) fn at_start(error: &StartError) -> Option<Self> {
         let cause = match error {
             StartError::Store(error) => match error.downcast_ref() {
@@ -60,52 +61,90 @@ impl Loss {
 pub(super) async fn open(presence: &Presence) -> Result<Found> {
     let disk = &presence.environment.disk;
     let state = presence.state();
-    let failed = |error: storage::Error| {
-        Loss::in_store(&error)
-            .map(Found::Lost)
-            .ok_or_else(|| Error::Start(format!("{}: {error}", disk.describe())))
+    let is_planned = !state.planned_voters.is_empty();
+
+    let on_disk = match disk.identity().await {
+        Ok(identity) => identity,
+        // The planned store replaces the lost one.
+        Err(error) if is_planned && Loss::in_store(&error).is_some() => None,
+        Err(error) => return loss_or_error(presence, &error),
     };
-    let planned = !state.planned_voters.is_empty();
-    let found = match disk.identity().await {
-        Ok(found) => found,
-        Err(error) if planned && Loss::in_store(&error).is_some() => None,
-        Err(error) => return failed(error),
-    };
-    let identity = state.identity();
-    let is_replaced =
-        |found: Identity| [state.cluster, state.abandoned].map(u128::from).contains(&found.cluster);
-    match found {
-        _ if planned && found.is_none_or(|found| found.cluster != 0 && is_replaced(found)) => {
-            if found != Some(identity) {
-                let voters = Membership::of_voters(state.planned_voters.iter().copied().map(NodeId));
-                let created = disk.create(identity, voters).await;
-                created.map_err(|error| Error::Start(format!("{}: {error}", disk.describe())))?;
-            }
-            presence.commit(|state| (state.planned_voters, state.abandoned) = (Vec::new(), 0)).await?;
-        }
-        // The store was restored from a backup, or created by hand.
-        Some(found) if found != identity => {
-            let cluster =
-                u64::try_from(found.cluster).ok().filter(|cluster| *cluster != 0).ok_or_else(|| {
-                    Error::Start(format!("{} holds a store of another program ({found})", disk.describe()))
-                })?;
-            presence.commit(|state| *state = State { cluster, id: found.node.0, ..State::default() }).await?;
-        }
+
+    let follows_plan = is_planned && on_disk.is_none_or(|found| may_replace(&state, found));
+    match on_disk {
+        _ if follows_plan => create_planned(presence, &state, on_disk).await?,
+        Some(found) if found != state.identity() => adopt(presence, found).await?,
         Some(_) if state.lost => {
             let cause = "the store is an old copy of a node that was replaced";
             return Ok(Found::Lost(Loss::new(cause, "Start with an empty directory")));
         }
         Some(_) => {}
-        None if state.is_empty() && disk.has_state() => {
-            let cause = "only the subdirectory `state` is left, which cannot be used without the store";
-            let advice = "Put the other files back, or start with an empty directory and restore a backup";
-            return Ok(Found::Lost(Loss::new(cause, advice)));
-        }
-        None if state.is_empty() => return Ok(Found::Nothing),
-        None => {
-            let cause = "the node has run before, but its store is gone";
-            return Ok(Found::Lost(Loss::new(cause, "Restore the store, or start with an empty directory")));
-        }
+        None => return Ok(without_store(presence, &state)),
     }
-    disk.open(presence.state().identity()).await.map(|store| Found::Store(Box::new(store))).or_else(failed)
+
+    match disk.open(presence.state().identity()).await {
+        Ok(store) => Ok(Found::Store(Box::new(store))),
+        Err(error) => loss_or_error(presence, &error),
+    }
+}
+
+/// Returns whether the planned store may take the place of `found`. It must belong to the same cluster, or to the one
+/// that this node has abandoned.
+fn may_replace(state: &State, found: Identity) -> bool {
+    let is_own = found.cluster == u128::from(state.cluster) || found.cluster == u128::from(state.abandoned);
+    found.cluster != 0 && is_own
+}
+
+/// Creates the store that the node file plans, and then clears the plan.
+async fn create_planned(presence: &Presence, state: &State, on_disk: Option<Identity>) -> Result<()> {
+    let disk = &presence.environment.disk;
+    let identity = state.identity();
+
+    // After a crash between the two steps, the store exists already.
+    if on_disk != Some(identity) {
+        let voters = Membership::of_voters(state.planned_voters.iter().copied().map(NodeId));
+        let created = disk.create(identity, voters).await;
+        created.map_err(|error| Error::Start(format!("{}: {error}", disk.describe())))?;
+    }
+
+    presence
+        .commit(|state| {
+            state.planned_voters = Vec::new();
+            state.abandoned = 0;
+        })
+        .await
+}
+
+/// Rewrites the node file for a store with another identity, such as one that was restored from a backup or created by
+/// hand. If the two disagree, the store wins (decision 37).
+async fn adopt(presence: &Presence, found: Identity) -> Result<()> {
+    // This library's cluster ids have 64 bits, and are never 0.
+    let Ok(cluster @ 1..) = u64::try_from(found.cluster) else {
+        let dir = presence.environment.disk.describe();
+        return Err(Error::Start(format!("{dir} holds a store of another program ({found})")));
+    };
+
+    presence.commit(|state| *state = State { cluster, id: found.node.0, ..State::default() }).await
+}
+
+/// Tells a directory that has never had a store from one that has lost it.
+fn without_store(presence: &Presence, state: &State) -> Found {
+    if !state.is_empty() {
+        let cause = "the node has run before, but its store is gone";
+        return Found::Lost(Loss::new(cause, "Restore the store, or start with an empty directory"));
+    }
+    if presence.environment.disk.has_state() {
+        let cause = "only the subdirectory `state` is left, which cannot be used without the store";
+        let advice = "Put the other files back, or start with an empty directory and restore a backup";
+        return Found::Lost(Loss::new(cause, advice));
+    }
+    Found::Nothing
+}
+
+/// Returns a loss if the store can never be used again, and otherwise an error that ends the start.
+fn loss_or_error(presence: &Presence, error: &storage::Error) -> Result<Found> {
+    match Loss::in_store(error) {
+        Some(loss) => Ok(Found::Lost(loss)),
+        None => Err(Error::Start(format!("{}: {error}", presence.environment.disk.describe()))),
+    }
 }
