@@ -16,13 +16,17 @@ use crate::error::Result;
 pub(super) async fn update(presence: &Presence, answers: &[Answer]) -> Result<Option<String>> {
     let state = presence.state();
     let own = presence.lock().measured;
+    // Only a restored single node without writes has contenders.
     let can_give_way = state.origin != 0 && own.members == 1 && !own.has_writes;
 
     let own_address = presence.settings.address();
     let is_contender = |peer: &&Address| {
+        // An alias in the peer list can lead a node to itself.
         let answer =
             statuses(answers).find(|(address, status)| address == peer && status.address != own_address);
         let verdict = answer.and_then(|(_, status)| contends(&state, status));
+
+        // A peer that is silent, or whose answer does not tell, remains what it was.
         can_give_way && verdict.unwrap_or_else(|| state.contenders.contains(&peer.to_string()))
     };
     let contenders: Vec<String> =
@@ -35,23 +39,26 @@ pub(super) async fn update(presence: &Presence, answers: &[Answer]) -> Result<Op
              start this node with a peer list that omits them"
         )
     });
+
     presence.commit(|state| state.contenders = contenders).await?;
     Ok(why)
 }
 
 /// Returns whether a peer is a contender, or `None` if its answer does not tell.
 fn contends(own: &State, peer: &Status) -> Option<bool> {
-    // With this node's id too, the peer would run a copy of the restored directory.
+    // A peer with this node's cluster id and node id would instead run a copy of the restored directory.
     let is_former_member = peer.cluster == own.cluster && peer.stored_id != own.id;
-    if peer.token != 0 || is_former_member {
+    let is_empty = peer.token != 0;
+    if is_empty || is_former_member {
         return Some(false);
     }
 
     match peer.standing {
-        // A node yields durably before it reports that.
+        // A node reports that it has yielded only once that is durable.
         Some(standing) => Some(standing.origin == own.origin && !standing.has_yielded),
+        // It has data, and may be about to serve alone.
         None if peer.is_opening && peer.cluster != 0 => Some(true),
-        // A release without standings is compared as a cluster with writes.
+        // A member whose release reports no standing is left to `rival`, which assumes that it has writes.
         None if peer.id != 0 => Some(false),
         None => None,
     }

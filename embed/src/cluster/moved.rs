@@ -1,7 +1,8 @@
 //! The rules for a directory that runs at a new address (decision 42).
 //!
-//! It cannot tell whether it was moved or copied. So it contacts only the peers that it lists, and asks them whether
-//! its id still answers at the former address.
+//! The node cannot tell whether its directory was moved or copied. If it was copied, the original may still run under
+//! the same id. So the node contacts only the peers that it lists, and asks them whether its id still answers at the
+//! former address.
 
 use quorate_core::NodeId;
 
@@ -9,7 +10,7 @@ use super::{
     Settings, Waiting,
     address::Address,
     presence::Presence,
-    protocol::{Answer, statuses},
+    protocol::{Answer, Status, statuses},
     state::State,
 };
 use crate::{
@@ -20,13 +21,18 @@ use crate::{
 /// Returns whether the cluster last knew this directory at another address. Without a record of that, a node that
 /// lists peers assumes so.
 pub(super) fn has_moved(settings: &Settings, state: &State) -> bool {
-    let Some(own) = settings.advertise.as_ref().filter(|_| state.id != 0) else { return false };
-    match state.member(state.id).filter(|record| !record.peer_urls.is_empty()) {
-        Some(record) => !own.belongs_to(record),
-        None => settings.others().next().is_some(),
+    let Some(own_address) = &settings.advertise else { return false };
+    if state.id == 0 {
+        return false;
+    }
+
+    match state.member(state.id) {
+        Some(record) if !record.peer_urls.is_empty() => !own_address.belongs_to(record),
+        _ => settings.others().next().is_some(),
     }
 }
 
+/// Returns whether this node may look for member `id` at `address`.
 pub(super) fn may_contact(
     settings: &Settings,
     state: &State,
@@ -34,62 +40,87 @@ pub(super) fn may_contact(
     id: u64,
     address: &Address,
 ) -> bool {
-    let is_avoided = || state.avoided.iter().any(|member| member.id == id && address.belongs_to(member));
-    // The member that this node has replaced stays in its list until it has caught up.
-    let is_replaced = id != state.id && settings.advertise.as_ref() == Some(address);
-    !is_replaced && (settings.peers.contains(address) || !(has_moved || is_avoided()))
+    // The member that this node has replaced had the same address, and stays in its list until it has caught up.
+    let is_predecessor = id != state.id && settings.advertise.as_ref() == Some(address);
+    if is_predecessor {
+        return false;
+    }
+
+    if settings.peers.contains(address) {
+        return true;
+    }
+
+    // If this directory is a copy, an unlisted address that it has inherited leads to the original cluster.
+    let is_avoided = state.avoided.iter().any(|member| member.id == id && address.belongs_to(member));
+    !has_moved && !is_avoided
 }
 
 /// Stores the current member list. Until the list has this node's new address, the unlisted members in it become
-/// [avoided](State::avoided). If this is no copy, they learn the new address and connect to it.
+/// [avoided](State::avoided). After a real move, they learn the new address from the log and connect to it.
 pub(super) fn remember(settings: &Settings, state: &mut State, had_moved: bool, members: Vec<Record>) {
-    let unlisted = state.others().filter(|member| had_moved && !is_listed(settings, member));
-    let unlisted: Vec<Record> = unlisted
-        .map(|it| Record { id: it.id, peer_urls: it.peer_urls.clone(), ..Record::default() })
-        .collect();
-    for member in unlisted {
-        if !state.avoided.contains(&member) {
-            state.avoided.push(member);
+    if had_moved {
+        let unlisted: Vec<Record> = state
+            .others()
+            .filter(|member| !is_listed(settings, member))
+            .map(|member| Record { id: member.id, peer_urls: member.peer_urls.clone(), ..Record::default() })
+            .collect();
+        for member in unlisted {
+            if !state.avoided.contains(&member) {
+                state.avoided.push(member);
+            }
         }
     }
+
     state.avoided.retain(|avoided| members.iter().any(|member| member.id == avoided.id));
     state.remember(members);
+
+    // A directory that its cluster knows at this address no longer counts as a copy.
     state.is_copy &= has_moved(settings, state);
 }
 
 /// Returns the reason to stop if a peer has found this node's id at another address.
 pub(super) fn found_original(state: &State, answers: &[Answer]) -> Option<Stopped> {
-    // Of two directories with one id that have never run, neither is the original. They are rivals.
     let has_run = state.member(state.id).is_some_and(|own| !own.peer_urls.is_empty());
-    let (_, status) =
-        statuses(answers).find(|(_, it)| !it.holder.is_empty() && (has_run || it.stored_id != state.id))?;
-    Some(Stopped::Copy { node: NodeId(state.id), original: status.holder.replace(char::is_control, " ") })
+    let reports_original = |status: &Status| {
+        // Of two directories with one id that have never run, neither is the original. They are rivals.
+        let is_twin = !has_run && status.stored_id == state.id;
+        !status.holder.is_empty() && !is_twin
+    };
+
+    let (_, status) = statuses(answers).find(|(_, status)| reports_original(status))?;
+    let original = status.holder.replace(char::is_control, " ");
+    Some(Stopped::Copy { node: NodeId(state.id), original })
 }
 
 /// Refuses a known copy that still lists a member of the original cluster. A supervisor would otherwise restart it
 /// until the original happens to be down.
 pub(super) fn refuse_known_copy(settings: &Settings, state: &State) -> Result<()> {
-    let original = state.member(state.id).and_then(|record| Address::all_of(record).next());
-    let lists_original = state.members.iter().any(|member| is_listed(settings, member));
-    match original.filter(|_| state.is_copy && has_moved(settings, state) && lists_original) {
-        Some(original) => {
-            Err(Stopped::Copy { node: NodeId(state.id), original: original.to_string() }.into())
-        }
-        None => Ok(()),
+    let is_known_copy = state.is_copy && has_moved(settings, state);
+    let lists_original_cluster = state.members.iter().any(|member| is_listed(settings, member));
+    if !is_known_copy || !lists_original_cluster {
+        return Ok(());
     }
+
+    let former_address = state.member(state.id).and_then(|record| Address::all_of(record).next());
+    let Some(original) = former_address else { return Ok(()) };
+    Err(Stopped::Copy { node: NodeId(state.id), original: original.to_string() }.into())
 }
 
-/// Returns once a node that has moved may use its id.
+/// Returns once a node that has moved may use its id. Fails if that id still runs at the former address.
 pub(super) async fn until_vacated(presence: &Presence) -> Result<()> {
     let mut waiting = Waiting::begin(&presence.settings);
-    // A store that has just been restored is a single node, which probes its peers anyway.
+
+    // A store that has just been restored is a single node, which probes its peers anyway, in `rival::settle`.
     let is_restored = presence.state().origin != 0 && presence.state().members.is_empty();
     while presence.lock().has_moved && !is_restored {
-        let (state, answers) = (presence.state(), presence.probe(presence.contacts()).await);
+        let state = presence.state();
+        let answers = presence.probe(presence.contacts()).await;
+
         if let Some(copy) = found_original(&state, &answers) {
             presence.commit(|state| state.is_copy = true).await?;
             return Err(copy.into());
         }
+
         let Some(why) = doubt(&state, &answers) else { break };
         waiting.because(&format!("its address has changed, and {why}")).await;
     }
@@ -102,11 +133,17 @@ fn doubt(state: &State, answers: &[Answer]) -> Option<String> {
     if let Some((peer, _)) = statuses(answers).find(|(_, status)| status.is_caller_connected) {
         return Some(format!("{peer} is still connected to node {id} at the former one"));
     }
-    // Members at new addresses may be copies too, which know nothing of the original.
+
+    // A witness is a member that has kept its address. Members at new addresses may be copies too, which know nothing
+    // of the original.
     let is_witness = |address: &Address| state.others().any(|member| address.belongs_to(member));
-    if statuses(answers).any(|(address, status)| is_witness(address) && status.cluster == state.cluster) {
+    let witness_has_answered =
+        statuses(answers).any(|(address, status)| is_witness(address) && status.cluster == state.cluster);
+    if witness_has_answered {
         return None;
     }
+
+    // If no witness is silent either, as when all addresses have changed, there is nobody to wait for.
     let (silent, _) = answers.iter().find(|(address, status)| is_witness(address) && status.is_err())?;
     Some(format!(
         "{silent} has yet to confirm that node {id} no longer runs at the former one. Start that peer, or correct \
@@ -120,7 +157,7 @@ fn is_listed(settings: &Settings, member: &Record) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::protocol::Status, *};
+    use super::*;
 
     fn members(addresses: &[&str]) -> Vec<Record> {
         let record =

@@ -31,6 +31,7 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node is without a leader before it logs what to do.
 const LEADERLESS: Duration = Duration::from_secs(10);
 
+/// How often a warning about an unchanged condition is repeated.
 const REMINDER: Duration = Duration::from_secs(600);
 
 /// Runs until the node must stop, and records the reason in the node file.
@@ -40,42 +41,55 @@ pub(super) async fn run(
     transport: Option<&dyn PeerControl>,
     controllers: &Controllers,
 ) -> Stopped {
-    let (Some(transport), Some(_)) = (transport, &presence.settings.advertise) else {
+    let Some(transport) = transport else { return std::future::pending().await };
+    if presence.settings.advertise.is_none() {
         return std::future::pending().await;
-    };
-    let (cluster, mut warnings) = (presence.state().cluster, Warnings::new());
+    }
+
+    let cluster = presence.state().cluster;
+    let mut warnings = Warnings::new();
     loop {
-        let next = Instant::now() + INTERVAL;
-        let view = controllers.views.borrow().clone();
-        let view =
-            view.filter(|view| view.current && view.list.cluster == cluster && client.leader().is_some());
+        let next_round = Instant::now() + INTERVAL;
+        let latest_view = controllers.views.borrow().clone();
+        let view = latest_view
+            .filter(|view| view.current && view.list.cluster == cluster && client.leader().is_some());
+
+        // With a current view, the member list has the addresses, and connected members need no probe.
         let mut targets = presence.contacts();
         if let Some(view) = &view {
-            controllers.hints.send_if_modified(|hints| !std::mem::take(hints).is_empty());
-            measure(presence, client, view).await;
+            set_hints(controllers, BTreeMap::new());
+            measure_standing(presence, client, view).await;
+
             let links = transport.links();
-            let is_up = |member: &&Record| links.contains(&(NodeId(member.id), Link::Up));
-            targets.retain(|peer| !view.list.members.iter().filter(is_up).any(|it| peer.belongs_to(it)));
+            let is_connected = |member: &&Record| links.contains(&(NodeId(member.id), Link::Up));
+            let connected: Vec<&Record> = view.list.members.iter().filter(is_connected).collect();
+            targets.retain(|peer| !connected.iter().any(|member| peer.belongs_to(member)));
         }
         let mut answers = presence.probe(targets.into_iter().chain(presence.callers())).await;
-        let (state, has_moved) = (presence.state(), presence.lock().has_moved);
 
-        if let Some(copy) = moved::found_original(&state, &answers).filter(|_| has_moved) {
-            return stop(presence, copy, |state| state.is_copy = true).await;
+        // Stop if this directory is a copy of a running node, or if its cluster must yield to another (decision 42).
+        let state = presence.state();
+        let has_moved = presence.lock().has_moved;
+        if has_moved && let Some(copy) = moved::found_original(&state, &answers) {
+            record_stop(presence, |state| state.is_copy = true).await;
+            return copy;
         }
         if let Some(view) = &view {
-            measure(presence, client, view).await;
+            measure_standing(presence, client, view).await;
             if let Some(defeat) = rival::find_defeat(presence, &answers) {
-                return stop(presence, defeat.reason, |state| state.rival = Some(defeat.rival)).await;
+                record_stop(presence, |state| state.rival = Some(defeat.rival)).await;
+                return defeat.reason;
             }
         }
 
-        // A node that installs a large snapshot has no current view for minutes, and must not advise a recovery.
+        // This asks Raft and not the view: a node that installs a large snapshot has no current view for minutes, and
+        // must not advise a recovery.
         if client.leader().is_some() {
             warnings.had_leader = Instant::now();
         }
         warnings.log(presence, view.as_deref(), &answers);
 
+        // From here on, `answers` holds only those from this node's cluster.
         if let Some(reason) = stop_if_superseded(presence, &mut answers).await {
             return reason;
         }
@@ -88,71 +102,114 @@ pub(super) async fn run(
         }
 
         if client.leader().is_none() {
-            let hints = hints(&state, &answers);
-            controllers.hints.send_if_modified(|known| std::mem::replace(known, hints) != *known);
+            set_hints(controllers, address_hints(&state, &answers));
         }
-        sleep_until(next).await;
+        sleep_until(next_round).await;
     }
 }
 
-/// Keeps the answers from this node's cluster. If they show that it is no member any more, records and returns why.
+/// Drops the answers that are not from this node's cluster. If the rest show that this node is no longer a member,
+/// returns why it must stop. If another node has replaced it, also marks its store as lost.
 pub(super) async fn stop_if_superseded(presence: &Presence, answers: &mut Vec<Answer>) -> Option<Stopped> {
-    let (own, state, has_moved) =
-        (presence.settings.advertise.as_ref()?, presence.state(), presence.lock().has_moved);
-    // A peer that knows this id at another address belongs to a copy of this cluster, or to its original.
-    answers.retain(|(_, status)| {
-        status.as_ref().is_ok_and(|status| {
-            let known = status.members.iter().find(|it| it.id == state.id && !it.peer_urls.is_empty());
-            status.cluster == state.cluster && (has_moved || known.is_none_or(|known| own.belongs_to(known)))
-        })
+    let own_address = presence.settings.advertise.as_ref()?;
+    let state = presence.state();
+    let has_moved = presence.lock().has_moved;
+
+    answers.retain(|(_, answer)| {
+        let Ok(status) = answer else { return false };
+
+        // Unless this node has just moved, a peer that knows its id at another address belongs to a copy of this
+        // cluster, or to its original.
+        let own_record =
+            status.members.iter().find(|member| member.id == state.id && !member.peer_urls.is_empty());
+        let is_known_elsewhere = own_record.is_some_and(|record| !own_address.belongs_to(record));
+        let is_in_copy = is_known_elsewhere && !has_moved;
+        status.cluster == state.cluster && !is_in_copy
     });
-    let reason = superseded(NodeId(state.id), own, answers)?;
-    Some(stop(presence, reason.clone(), |state| state.lost |= reason.is_lost_state()).await)
+
+    let reason = superseded(NodeId(state.id), own_address, answers)?;
+    record_stop(presence, |state| state.lost |= reason.is_lost_state()).await;
+    Some(reason)
 }
 
-async fn stop(presence: &Presence, reason: Stopped, record: impl FnOnce(&mut State)) -> Stopped {
-    if let Err(error) = presence.update(record).await {
+/// Writes the cause of a stop to the node file. The node stops even if that fails.
+async fn record_stop(presence: &Presence, change: impl FnOnce(&mut State)) {
+    if let Err(error) = presence.update(change).await {
         warn!(%error, "cannot write the node file");
     }
-    reason
 }
 
-async fn measure(presence: &Presence, client: &Client, view: &View) {
-    let (cluster, mut has_writes) = (view.list.cluster, presence.lock().measured.has_writes);
+/// Updates the [`Standing`] by which this node's cluster is compared with a rival.
+async fn measure_standing(presence: &Presence, client: &Client, view: &View) {
+    let cluster = view.list.cluster;
+
+    // Once true, this stays true, so the state machine is not asked again.
+    let mut has_writes = presence.lock().measured.has_writes;
     if !has_writes {
-        let Ok(read) = client.inspect(move |registry| registry.has_accepted_writes(cluster)).await else {
-            return;
-        };
-        has_writes = read;
+        match client.inspect(move |registry| registry.has_accepted_writes(cluster)).await {
+            Ok(has_accepted_writes) => has_writes = has_accepted_writes,
+            Err(_) => return,
+        }
     }
+
     let members = view.list.members.len() as u64;
     presence.lock().measured = Standing { is_active: true, has_writes, members, ..Standing::default() };
 }
 
-/// Returns the reason to stop if a peer reports that a later node has taken this node's place, which makes its store
-/// an old copy, or that it was removed.
-fn superseded(id: NodeId, own: &Address, answers: &[Answer]) -> Option<Stopped> {
+/// Returns the reason to stop if a peer's member list shows that this node was removed. If a later node has taken its
+/// address, this node's store is an old copy, and counts as lost.
+fn superseded(id: NodeId, own_address: &Address, answers: &[Answer]) -> Option<Stopped> {
     // Ids only increase, so a list with a later id and without this node's is from after its removal.
-    let lists = statuses(answers).map(|(_, status)| &status.members);
-    let lists = lists.filter(|members| members.iter().all(|member| member.id != id.0));
-    let later: Vec<&Record> = lists.flatten().filter(|member| member.id > id.0).collect();
-    if later.iter().any(|member| own.belongs_to(member)) {
+    let later_members: Vec<&Record> = statuses(answers)
+        .map(|(_, status)| &status.members)
+        .filter(|members| members.iter().all(|member| member.id != id.0))
+        .flatten()
+        .filter(|member| member.id > id.0)
+        .collect();
+    if later_members.is_empty() {
+        return None;
+    }
+
+    if later_members.iter().any(|member| own_address.belongs_to(member)) {
         return Some(Stopped::LostState(id));
     }
-    // Too few of the voters that this node knows may be left to reject its connections.
-    (!later.is_empty()).then_some(Stopped::Removed(id))
+    // A removed node also stops once the voters reject its connections, but too few of those that it knows may be left.
+    Some(Stopped::Removed(id))
 }
 
-/// Returns where each member answered, or else where the others last saw it. With these, nodes find each other
-/// even if all addresses have changed at once. A member that answers at its known address keeps it.
-fn hints(state: &State, answers: &[Answer]) -> BTreeMap<u64, String> {
+/// Returns a URL for each member id. With these, nodes find each other even if all addresses have changed at once.
+fn address_hints(state: &State, answers: &[Answer]) -> BTreeMap<u64, String> {
     let members = statuses(answers).filter(|(_, status)| status.id != 0);
-    let reported = members.clone().flat_map(|(_, status)| &status.members);
-    let reported = reported.filter_map(|member| Some((member.id, member.peer_urls.first()?.clone())));
-    let unmoved =
-        members.clone().filter(|(at, it)| state.member(it.id).is_some_and(|known| at.belongs_to(known)));
-    let answered = members.chain(unmoved).map(|(address, status)| (status.id, address.url().to_owned()));
-    reported.chain(answered).collect()
+    let mut hints = BTreeMap::new();
+
+    // The weakest evidence is where the others last saw a member.
+    for record in members.clone().flat_map(|(_, status)| &status.members) {
+        if let Some(url) = record.peer_urls.first() {
+            hints.insert(record.id, url.clone());
+        }
+    }
+
+    // An address at which the member has answered overrides that.
+    for (address, status) in members.clone() {
+        hints.insert(status.id, address.url().to_owned());
+    }
+
+    // If it has answered at several, it keeps the one that this node knows.
+    for (address, status) in members {
+        if state.member(status.id).is_some_and(|known| address.belongs_to(known)) {
+            hints.insert(status.id, address.url().to_owned());
+        }
+    }
+    hints
+}
+
+/// Gives the controllers new address hints, and wakes them only if the hints have changed.
+fn set_hints(controllers: &Controllers, hints: BTreeMap<u64, String>) {
+    controllers.hints.send_if_modified(|current| {
+        let has_changed = *current != hints;
+        *current = hints;
+        has_changed
+    });
 }
 
 /// Logs the conditions that need an operator but do not stop this node.
@@ -165,42 +222,72 @@ struct Warnings {
 
 impl Warnings {
     fn new() -> Self {
-        let [unlisted, foreign, leaderless] = [REMINDER, REMINDER, REMINDER / 10].map(Reminder::every);
-        Self { unlisted, foreign, leaderless, had_leader: Instant::now() }
+        Self {
+            unlisted: Reminder::every(REMINDER),
+            foreign: Reminder::every(REMINDER),
+            leaderless: Reminder::every(REMINDER / 10),
+            had_leader: Instant::now(),
+        }
     }
 
     /// `view` is `None` while the node has no leader.
     fn log(&mut self, presence: &Presence, view: Option<&View>, answers: &[Answer]) {
         let state = presence.state();
-        if let Some(view) = view {
-            // A standby may be a machine that was replaced.
-            let others = state.others().filter(|member| !view.list.standbys.contains(&member.id));
-            let missing = missing_from(&presence.settings.peers, others);
+        match view {
+            Some(view) => self.log_unlisted_members(presence, &state, view),
+            None => self.log_missing_quorum(presence),
+        }
+        self.log_foreign_peers(&state, answers);
+    }
 
-            if self.unlisted.is_due(&missing) && !missing.is_empty() {
-                let may_be_copy = presence.lock().has_moved || !state.avoided.is_empty();
-                let unless = if may_be_copy {
-                    ". If this cluster is a copy, remove those members instead"
-                } else {
-                    ""
-                };
-                warn!(
-                    "the peer list omits the members at {missing}. Add them: if this node loses its data or changes \
-                     its address, it can only ask the peers that it lists{unless}"
-                );
-            }
-        } else if self.had_leader.elapsed() >= LEADERLESS && self.leaderless.is_due("") {
-            let moved = match presence.lock().has_moved {
-                true => " Its address has changed, so it contacts only the peers that it lists.",
-                false => "",
+    fn log_unlisted_members(&mut self, presence: &Presence, state: &State, view: &View) {
+        // A standby need not be listed, because it may be a machine that was replaced.
+        let others = state.others().filter(|member| !view.list.standbys.contains(&member.id));
+        let missing = missing_from(&presence.settings.peers, others);
+
+        // The reminder also sees an empty text, so that an omission that returns is logged at once.
+        let is_due = self.unlisted.is_due(&missing);
+        if !is_due || missing.is_empty() {
+            return;
+        }
+
+        let has_moved = presence.lock().has_moved;
+        let may_be_copy = has_moved || !state.avoided.is_empty();
+        let unless =
+            if may_be_copy { ". If this cluster is a copy, remove those members instead" } else { "" };
+        warn!(
+            "the peer list omits the members at {missing}. Add them: if this node loses its data or changes \
+             its address, it can only ask the peers that it lists{unless}"
+        );
+    }
+
+    fn log_missing_quorum(&mut self, presence: &Presence) {
+        if self.had_leader.elapsed() < LEADERLESS {
+            return;
+        }
+
+        if self.leaderless.is_due("") {
+            let has_moved = presence.lock().has_moved;
+            let moved = if has_moved {
+                " Its address has changed, so it contacts only the peers that it lists."
+            } else {
+                ""
             };
             warn!("this node is waiting for a quorum of its cluster.{moved} {LOST_QUORUM}");
         }
-        let others =
-            statuses(answers).filter(|(_, status)| status.id != 0 && status.cluster != state.cluster);
-        let others = others.map(|(at, it)| format!("{at} belongs to cluster {}", ClusterId(it.cluster)));
-        let others = others.collect::<Vec<_>>().join(" and ");
-        if !others.is_empty() && self.foreign.is_due(&others) {
+    }
+
+    fn log_foreign_peers(&mut self, state: &State, answers: &[Answer]) {
+        let foreign: Vec<String> = statuses(answers)
+            .filter(|(_, status)| status.id != 0 && status.cluster != state.cluster)
+            .map(|(address, status)| format!("{address} belongs to cluster {}", ClusterId(status.cluster)))
+            .collect();
+        if foreign.is_empty() {
+            return;
+        }
+
+        let others = foreign.join(" and ");
+        if self.foreign.is_due(&others) {
             warn!(
                 "this node belongs to cluster {}, but its peer {others}. Only one of the clusters will serve",
                 ClusterId(state.cluster)

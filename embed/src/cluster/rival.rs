@@ -1,6 +1,7 @@
 //! Decides which of two clusters goes on serving when a node of one lists a node of the other (decision 42).
 //!
-//! Both sides compare the same [rank], so exactly one yields. A rank does not fall while its node serves.
+//! Both sides compare the same [`Rank`], so exactly one yields. A rank does not fall while its node serves. A loser
+//! that is a single node without writes can join the winner, and any other loser stops.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use super::{
     LOST_QUORUM, Settings, Waiting,
     address::Address,
     contenders,
-    enter::join,
+    enter::{Attempt, join},
     moved,
     presence::{Phase, Presence},
     protocol::{Answer, Standing, Status, statuses},
@@ -31,111 +32,156 @@ pub(super) struct Defeat {
     sponsor: Option<Address>,
 }
 
-/// Compares this node's cluster with those that have answered.
+/// Compares this node's cluster with those that have answered. Returns `None` unless it must yield to one of them.
 pub(super) fn find_defeat(presence: &Presence, answers: &[Answer]) -> Option<Defeat> {
     let own = presence.lock().standing()?;
     judge(&presence.settings, &presence.state(), own, &presence.contacts(), answers)
 }
 
-/// Runs before a start returns, so that no client can write meanwhile. Returns `None` once the node may serve, or
-/// its new state once another cluster has admitted it.
+/// Looks for rivals before a start returns, so that no client can write meanwhile. Returns `None` once the node may
+/// serve, or its new state once another cluster has admitted it.
 pub(super) async fn settle(presence: &Presence, client: &Client) -> Result<Option<State>> {
-    let (mut waiting, cluster) = (Waiting::begin(&presence.settings), presence.state().cluster);
-    // A node that needs a quorum to know its cluster's standing leaves the comparison to the patrol.
-    let members = client.node.status().await.ok().map(|status| status.raft.membership);
-    let members = members.filter(|it| it.voters() == [client.node.id()] && it.outgoing().is_empty());
+    let mut waiting = Waiting::begin(&presence.settings);
+    let cluster = presence.state().cluster;
+
+    // Only a sole voter can measure its cluster's standing without a quorum. Any other node leaves the comparison to
+    // the patrol, and here only asks the rival that made it stop.
+    let member_count = count_members_if_sole_voter(client).await;
+    let is_sole_voter = member_count.is_some();
+
     loop {
-        let recorded = presence.state().rival.and_then(|rival| Address::parse(&rival.address).ok());
-        let recorded = recorded.filter(|peer| presence.may_contact(0, peer));
-        let mut targets: BTreeSet<Address> = recorded.iter().cloned().collect();
+        let former_rival = former_rival(presence);
         let callers = presence.callers();
-        if members.is_some() {
-            targets.extend(presence.contacts().into_iter().chain(callers.iter().cloned()));
+        let mut targets: BTreeSet<Address> = former_rival.iter().cloned().collect();
+        if is_sole_voter {
+            targets.extend(presence.contacts());
+            targets.extend(callers.iter().cloned());
         }
         if targets.is_empty() || presence.environment.network.is_none() {
-            break;
+            presence.commit(|state| state.rival = None).await?;
+            return Ok(None);
         }
-        if let Some(members) = &members {
+
+        if let Some(members) = member_count {
             let has_writes = match client.read(move |registry| registry.has_accepted_writes(cluster)).await {
                 Ok(has_writes) => has_writes,
-                // The member reports why it has stopped.
+                // Let the start finish. The member then reports why it has stopped.
                 Err(ReadError::Stopped(_)) => return Ok(None),
                 Err(error) => {
                     waiting.because(&error.to_string()).await;
                     continue;
                 }
             };
-            let members = members.members().len() as u64;
             presence.lock().measured =
                 Standing { is_active: true, has_writes, members, ..Standing::default() };
         }
+
         let answers = presence.probe(targets).await;
         let contender = contenders::update(presence, &answers).await?;
-        let why = match find_defeat(presence, &answers) {
-            Some(defeat) => match give_way(presence, defeat).await? {
+
+        if let Some(defeat) = find_defeat(presence, &answers) {
+            match give_way(presence, defeat).await? {
                 Ok(planned) => return Ok(Some(State { abandoned: cluster, ..planned })),
-                Err(why) => why,
-            },
-            None => {
-                let original = moved::found_original(&presence.state(), &answers);
-                if let Some(copy) = original.filter(|_| presence.lock().has_moved) {
-                    return Err(copy.into());
-                }
-                let Some(why) = missing_answer(presence, recorded, &answers).or(contender) else {
-                    presence.commit(|state| state.rival = None).await?;
-                    if members.is_none() || presence.begin_serving(&callers) {
-                        return Ok(None);
-                    }
+                Err(why) => {
+                    waiting.because(&why).await;
                     continue;
-                };
-                why
+                }
             }
-        };
-        waiting.because(&why).await;
+        }
+
+        // No rival has won, but this node may be a copy, or may have yet to hear from a rival.
+        if let Some(copy) = moved::found_original(&presence.state(), &answers)
+            && presence.lock().has_moved
+        {
+            return Err(copy.into());
+        }
+        if let Some(why) = missing_answer(presence, former_rival, &answers).or(contender) {
+            waiting.because(&why).await;
+            continue;
+        }
+
+        presence.commit(|state| state.rival = None).await?;
+        if !is_sole_voter {
+            return Ok(None);
+        }
+
+        // If a new caller has appeared during this round, the next round compares the two.
+        let is_serving = presence.begin_serving(&callers);
+        if is_serving {
+            return Ok(None);
+        }
     }
-    presence.commit(|state| state.rival = None).await.map(|()| None)
+}
+
+/// Returns the number of members, including learners, if this node is the only voter.
+async fn count_members_if_sole_voter(client: &Client) -> Option<u64> {
+    let membership = client.node.status().await.ok()?.raft.membership;
+    let is_sole_voter = membership.voters() == [client.node.id()] && membership.outgoing().is_empty();
+    is_sole_voter.then(|| membership.members().len() as u64)
+}
+
+/// Returns the peer because of which this node last stopped serving, if it may contact that peer.
+fn former_rival(presence: &Presence) -> Option<Address> {
+    let rival = presence.state().rival?;
+    let address = Address::parse(&rival.address).ok()?;
+    presence.may_contact(0, &address).then_some(address)
 }
 
 /// Joins the rival's cluster if that loses nothing, and fails otherwise.
-async fn give_way(presence: &Presence, defeat: Defeat) -> Result<Result<State, String>> {
+async fn give_way(presence: &Presence, defeat: Defeat) -> Result<Attempt> {
     let Defeat { rival, reason, sponsor } = defeat;
     presence.commit(|state| state.rival = Some(rival.clone())).await?;
-    if !reason.is_lost_state() {
+
+    let can_join = reason.is_lost_state();
+    if !can_join {
         return Err(reason.into());
     }
-    let (peer, other) = (&rival.address, ClusterId(rival.cluster));
+
+    let peer = &rival.address;
+    let other = ClusterId(rival.cluster);
     let Some(sponsor) = sponsor else {
         return Ok(Err(format!(
             "{peer} belongs to cluster {other}, which has no leader to admit this node. {LOST_QUORUM}"
         )));
     };
-    let joined = join(presence, rival.cluster, &[sponsor], 0).await?;
-    match &joined {
-        Ok(_) => {
-            warn!("this node's own cluster has accepted no write, so it joins cluster {other} of {peer}");
-        }
-        Err(_) => presence.set_phase(Phase::Member(None)),
+
+    let attempt = join(presence, rival.cluster, &[sponsor], 0).await?;
+    if attempt.is_ok() {
+        warn!("this node's own cluster has accepted no write, so it joins cluster {other} of {peer}");
+    } else {
+        // The request has made the node busy. Until it is admitted, it answers as a member of its own cluster.
+        presence.set_phase(Phase::Member(None));
     }
-    Ok(joined)
+    Ok(attempt)
 }
 
 /// Returns why a node that no answer has defeated must still wait.
-fn missing_answer(presence: &Presence, recorded: Option<Address>, answers: &[Answer]) -> Option<String> {
+fn missing_answer(presence: &Presence, former_rival: Option<Address>, answers: &[Answer]) -> Option<String> {
     let is_silent = |peer: &Address| statuses(answers).all(|(address, _)| address != peer);
-    let peers = &presence.settings.peers;
-    if let Some(peer) = recorded.filter(|peer| is_silent(peer) && (peers.is_empty() || peers.contains(peer)))
-    {
-        return Some(format!(
-            "it stopped serving because {peer} belongs to another cluster, and that peer does not answer now. To \
-             serve without it, start this node with a peer list that omits it"
-        ));
+
+    // An earlier defeat stands while the winner is silent, unless the operator has taken it off the peer list.
+    if let Some(peer) = former_rival {
+        let peers = &presence.settings.peers;
+        let is_omitted = !peers.is_empty() && !peers.contains(&peer);
+        if is_silent(&peer) && !is_omitted {
+            return Some(format!(
+                "it stopped serving because {peer} belongs to another cluster, and that peer does not answer now. To \
+                 serve without it, start this node with a peer list that omits it"
+            ));
+        }
     }
+
+    // A node without writes can still join a caller's cluster, so it waits for that caller's answer.
     let own = presence.lock().measured;
-    let caller =
-        presence.callers().into_iter().find(|peer| own.is_active && !own.has_writes && is_silent(peer))?;
+    let is_unwritten = own.is_active && !own.has_writes;
+    if !is_unwritten {
+        return None;
+    }
+    let caller = presence.callers().into_iter().find(is_silent)?;
     Some(format!("{caller} expects a member of its own cluster at this address, and has yet to answer"))
 }
 
+/// Finds the strongest peer to whose cluster this node must yield. No I/O.
 fn judge(
     settings: &Settings,
     state: &State,
@@ -143,39 +189,74 @@ fn judge(
     contacts: &BTreeSet<Address>,
     answers: &[Answer],
 ) -> Option<Defeat> {
-    // Any other store may hold data from before it had a member list.
-    let is_new = !state.founders.is_empty() || state.origin != 0;
-    let is_unwritten = own.is_active && !own.has_writes && is_new;
-    let is_rival = |(address, status): &(&Address, &Status)| {
+    let is_rival = |address: &Address, status: &Status| {
         // Copies of a single node are separate clusters, although they have one cluster id.
         let is_twin = own.members == 1 && status.id == state.id && !status.holder.is_empty();
-        let is_other = status.cluster != 0 && (status.cluster != state.cluster || is_twin);
-        is_other && (contacts.contains(address) || status.knows_caller)
+        let is_other_cluster = status.cluster != state.cluster || is_twin;
+        // One of the two nodes must know the other, which limits the harm of a wrong entry in a peer list.
+        let is_linked = contacts.contains(address) || status.knows_caller;
+        status.cluster != 0 && is_other_cluster && is_linked
     };
     let own_address = settings.address();
-    let own_rank = (rank(own), state.cluster, &own_address);
-    let wins = |status: &Status| match standing(status) {
-        theirs if theirs.is_active && own.is_active => {
-            (rank(theirs), status.cluster, &status.address) > own_rank
+    let (address, status) = statuses(answers)
+        .filter(|(address, status)| is_rival(address, status) && loses_to(state, own, &own_address, status))
+        .max_by_key(|(_, status)| (Rank::of(standing(status)), status.cluster, status.has_leader))?;
+
+    let theirs = standing(status);
+    let can_admit = theirs.is_active && status.has_leader;
+    Some(Defeat {
+        rival: Rival { address: address.to_string(), cluster: status.cluster },
+        reason: stop_reason(state, own, theirs, address.to_string()),
+        sponsor: can_admit.then(|| address.clone()),
+    })
+}
+
+/// Returns whether this node's cluster must yield to that of `rival`.
+fn loses_to(state: &State, own: Standing, own_address: &str, rival: &Status) -> bool {
+    let theirs = standing(rival);
+    if own.is_active && theirs.is_active {
+        // The cluster ids break a tie. Between copies, which share their cluster id, the addresses do.
+        let own_key = (Rank::of(own), state.cluster, own_address);
+        let their_key = (Rank::of(theirs), rival.cluster, rival.address.as_str());
+        return their_key > own_key;
+    }
+
+    // One of the standings is not current, so the ranks cannot be compared. Even so, a single node without any data
+    // must not serve in the place of a cluster that has lost its quorum.
+    let is_blank_node = is_unwritten(state, own) && own.origin == 0 && own.members == 1;
+    if is_blank_node && rival.members.len() > 1 {
+        return true;
+    }
+
+    // Until both can be compared again, an earlier defeat stands.
+    state.rival.as_ref().is_some_and(|former| former.cluster == rival.cluster)
+}
+
+/// Returns why this node stops after it has lost to `peer`. The reason also says whether it can join the winner.
+fn stop_reason(state: &State, own: Standing, theirs: Standing, peer: String) -> Stopped {
+    if !is_unwritten(state, own) {
+        return Stopped::OtherCluster { peer, can_join: false };
+    }
+
+    let winner_lacks_backup = own.origin != 0 && own.origin != theirs.origin;
+    if winner_lacks_backup {
+        let winner_has_other_backup = theirs.origin != 0;
+        // Once clients may have seen a restored state, joining the former cluster would silently undo the restore.
+        let has_served = state.member(state.id).is_some_and(|record| record.version > 0);
+        if winner_has_other_backup || has_served {
+            return Stopped::OtherBackup { peer };
         }
-        // A node with nothing at all does not serve in the place of a cluster that has lost its quorum.
-        _ if is_unwritten && own.origin == 0 && own.members == 1 && status.members.len() > 1 => true,
-        // Until both can be compared again, an earlier defeat stands.
-        _ => state.rival.as_ref().is_some_and(|rival| rival.cluster == status.cluster),
-    };
-    let winners = statuses(answers).filter(is_rival).filter(|(_, status)| wins(status));
-    let (address, status) = winners.max_by_key(|(_, it)| (rank(standing(it)), it.cluster, it.has_leader))?;
-    let (theirs, peer) = (standing(status), address.to_string());
-    // Once clients may have seen a restored state, joining the former cluster would silently undo the restore.
-    let has_served = state.member(state.id).is_some_and(|record| record.version > 0);
-    let is_other_backup = ![0, theirs.origin].contains(&own.origin) && (theirs.origin != 0 || has_served);
-    let reason = if is_unwritten && is_other_backup {
-        Stopped::OtherBackup { peer: peer.clone() }
-    } else {
-        Stopped::OtherCluster { peer: peer.clone(), can_join: is_unwritten && own.members == 1 }
-    };
-    let sponsor = (theirs.is_active && status.has_leader).then(|| address.clone());
-    Some(Defeat { rival: Rival { address: peer, cluster: status.cluster }, reason, sponsor })
+    }
+
+    // Discarding a cluster of several nodes would need their consensus, because one of them may be accepting a write.
+    Stopped::OtherCluster { peer, can_join: own.members == 1 }
+}
+
+/// Returns whether this node's cluster is known to have accepted no write.
+fn is_unwritten(state: &State, own: Standing) -> bool {
+    // A store that was neither founded nor restored may hold data from before it had a member list.
+    let has_known_beginning = !state.founders.is_empty() || state.origin != 0;
+    own.is_active && !own.has_writes && has_known_beginning
 }
 
 /// Returns a node's standing. A release that reports none is assumed to have accepted writes.
@@ -185,12 +266,30 @@ fn standing(status: &Status) -> Standing {
     status.standing.unwrap_or(assumed)
 }
 
-/// Orders clusters: one with writes wins, then one that was restored, then the larger, then one that has not yielded,
-/// then the one that serves already. Members of a larger cluster start at different times, so the last counts only
-/// for single nodes.
-const fn rank(standing: Standing) -> (bool, bool, u64, bool, bool) {
-    let Standing { is_active: _, has_writes, origin, members, is_serving, has_yielded } = standing;
-    (has_writes, !has_writes && origin != 0, members, !has_yielded, members == 1 && is_serving)
+/// Orders clusters. The fields are compared from first to last, and the greater value wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    has_writes: bool,
+    /// It was restored from a backup, and has accepted no write since.
+    is_freshly_restored: bool,
+    members: u64,
+    has_not_yielded: bool,
+    /// It is a single node that serves already. The members of a larger cluster start at different times, so this does
+    /// not count for them.
+    is_serving_alone: bool,
+}
+
+impl Rank {
+    const fn of(standing: Standing) -> Self {
+        let Standing { is_active: _, has_writes, origin, members, is_serving, has_yielded } = standing;
+        Self {
+            has_writes,
+            is_freshly_restored: !has_writes && origin != 0,
+            members,
+            has_not_yielded: !has_yielded,
+            is_serving_alone: members == 1 && is_serving,
+        }
+    }
 }
 
 #[cfg(test)]
