@@ -15,11 +15,13 @@ const MAX_STEP: Duration = Duration::from_millis(200);
 /// A confirmed time, which stays valid while this node's clock runs steadily.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reading {
-    /// When the peers were asked, and when the last answer was in.
+    /// When the peers were asked.
     pub(super) began: Instant,
+    /// When the last answer arrived.
     pub(super) ended: Instant,
-    /// This node's clock and the confirmed time at `ended`.
+    /// This node's clock at `ended`.
     pub(super) own: Duration,
+    /// The confirmed time at `ended`.
     pub(super) confirmed: Duration,
     /// `false` if the node has trusted its own clock. Such a time must not count as a second clock later.
     pub(super) has_witness: bool,
@@ -33,7 +35,8 @@ impl Reading {
 
     /// Returns whether this node's clock, which shows `own`, has kept pace with the monotonic one.
     pub(super) fn is_steady(&self, now: Instant, own: Duration) -> bool {
-        own.abs_diff(self.own + (now - self.ended)) <= MAX_STEP
+        let expected = self.own + (now - self.ended);
+        own.abs_diff(expected) <= MAX_STEP
     }
 }
 
@@ -41,7 +44,7 @@ impl Reading {
 #[derive(Debug)]
 pub(super) struct Clocks {
     pub(super) own: Duration,
-    /// Each was read up to `took` before `own`.
+    /// The peers' clocks. Each was read up to `took` before `own`.
     pub(super) peers: Vec<Duration>,
     pub(super) took: Duration,
     /// A time that was confirmed earlier, here or on a peer, and that a monotonic clock has kept since.
@@ -51,22 +54,29 @@ pub(super) struct Clocks {
 impl Clocks {
     /// Returns the median of the clocks, or `None` if a single wrong one could decide it.
     pub(super) fn confirm(&self) -> Option<Duration> {
-        let mut others = self.peers.clone();
-        match (&self.peers[..], self.earlier) {
-            ([], _) => return None,
-            // Two clocks cannot show which of them is wrong, so an earlier result acts as a third.
-            ([_], Some(earlier)) => others.push(earlier),
-            ([peer], None) if peer.abs_diff(self.own) > CLOCK_TOLERANCE => return None,
-            _ => {}
+        if self.peers.is_empty() {
+            return None;
         }
 
-        // Of two medians take the earlier, because a service's time can catch up but cannot go back.
+        let mut others = self.peers.clone();
+        if let [peer] = self.peers[..] {
+            // Two clocks cannot show which of them is wrong. An earlier result acts as a third, and without one they
+            // must agree.
+            match self.earlier {
+                Some(earlier) => others.push(earlier),
+                None if peer.abs_diff(self.own) > CLOCK_TOLERANCE => return None,
+                None => {}
+            }
+        }
+
+        // The median of all clocks is this node's clock, clamped to the two others in the middle. With an even number
+        // of clocks this is the earlier of the two medians, because a service's time can catch up but cannot go back.
         others.sort_by(|a, b| b.cmp(a));
         let middle = others.len().div_ceil(2);
         let latest = others[middle - 1];
         let earliest = others.get(middle).copied().unwrap_or_default();
 
-        // The peers' times are a little old, so this node's clock is the better one if it can be the median.
+        // The peers' times are up to `took` old, so this node's clock is the better one unless it is ahead by more.
         let is_fast = self.own > latest + self.took;
         Some(if is_fast { latest } else { self.own.max(earliest) })
     }

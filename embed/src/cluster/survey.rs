@@ -35,11 +35,11 @@ impl Survey {
 
     /// Returns the answers of the nodes that can confirm the time.
     pub(super) async fn ask_for_time(&self, is_retry: bool) -> Vec<Status> {
-        // A node that has moved avoids unlisted members. If it cannot do without them, it asks those that have
-        // connected to it. The probe is anonymous, so it could not harm the original of a copy.
+        // A node that has moved avoids unlisted members. After a failed survey, it also asks those that have connected
+        // to it. The probe is anonymous, so even if this node is a copy, it cannot harm the original.
         let mut addresses = self.connected(|id, address| is_retry || self.0.may_contact(id, address));
         if addresses.is_empty() {
-            // The peers of a restored or recovered node have clocks before they are members.
+            // A restored or recovered node has no other members yet, but its listed peers can tell the time.
             addresses.extend(self.0.contacts());
         }
 
@@ -52,9 +52,12 @@ impl Survey {
 
     /// Returns the commit index that another member reports.
     pub(crate) async fn commit_of(&self, member: NodeId) -> Option<Index> {
-        let statuses =
-            self.ask(self.connected(|id, address| id == member.0 && self.0.may_contact(id, address))).await;
-        statuses.first().map(|status| Index(status.commit)).filter(|commit| commit.0 > 0)
+        let addresses = self.connected(|id, address| id == member.0 && self.0.may_contact(id, address));
+        let statuses = self.ask(addresses).await;
+
+        // 0 means that the member has not reported one.
+        let commit = statuses.first()?.commit;
+        (commit > 0).then_some(Index(commit))
     }
 
     /// Returns what this node's clock says, which may be wrong.
@@ -64,7 +67,10 @@ impl Survey {
 
     /// Replaces the credentials with which this node calls and is called.
     pub(crate) fn set_credentials(&self, credentials: &Credentials) -> Result<(), String> {
-        self.0.environment.network.as_ref().map_or(Ok(()), |network| network.set_credentials(credentials))
+        match &self.0.environment.network {
+            Some(network) => network.set_credentials(credentials),
+            None => Ok(()),
+        }
     }
 
     /// Returns a random number from the node's environment.
@@ -72,10 +78,11 @@ impl Survey {
         self.0.random()
     }
 
-    /// Returns the addresses of the chosen members, unless a call to them would only time out.
+    /// Returns the first chosen address of each connected member. A call to any other member would only time out.
     fn connected(&self, is_chosen: impl Fn(u64, &Address) -> bool) -> Vec<Address> {
         let Some(sponsor) = self.sponsor() else { return Vec::new() };
         let state = self.0.state();
+
         let members = state.others().filter(|member| sponsor.is_connected(member.id));
         let address = |member: &Record| Address::all_of(member).find(|address| is_chosen(member.id, address));
         members.filter_map(address).collect()
@@ -86,10 +93,12 @@ impl Survey {
         sponsor.clone()
     }
 
+    /// Probes `addresses` anonymously, and returns the statuses of the other nodes that answer.
     async fn ask(&self, addresses: Vec<Address>) -> Vec<Status> {
         let Some(network) = &self.0.environment.network else { return Vec::new() };
         let requests = addresses.into_iter().map(|address| (address, Request::Probe(Caller::default())));
         let answers = protocol::ask_all(network, requests.collect()).await;
+
         // An alias in the peer list can lead a node to itself.
         let own = self.0.settings.address();
         answers

@@ -14,8 +14,10 @@ use super::{
     reading::{Clocks, Reading},
 };
 
-/// How often the peers are asked again, and how soon after more of them have become reachable.
+/// How often the peers are asked again.
 const INTERVAL: Duration = Duration::from_secs(60);
+
+/// How soon they are asked again if fewer than two have answered, and more have become reachable.
 const SHORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The pause after a survey that has confirmed nothing.
@@ -35,6 +37,7 @@ pub struct WallClock {
     surveying: tokio::sync::Mutex<Reminder>,
 }
 
+/// The outcome of a survey.
 #[derive(Clone, Debug)]
 struct Attempt {
     ended: Instant,
@@ -62,6 +65,7 @@ impl WallClock {
             if let Some(time) = self.now(since) {
                 return time;
             }
+
             let failed = self.last().clone().filter(|last| last.failure.is_some());
             if let Some(failed) = failed {
                 sleep_until(failed.ended + RETRY).await;
@@ -74,11 +78,18 @@ impl WallClock {
     pub fn is_due(&self) -> bool {
         let Some(last) = self.last().clone() else { return true };
         let age = last.ended.elapsed();
-        let has_more_peers = || last.answers < 2 && self.survey.connected_members() > last.answers;
+        if age >= INTERVAL {
+            return true;
+        }
 
-        age >= INTERVAL
-            || (age >= RETRY && self.now(None).is_none())
-            || (age >= SHORT_INTERVAL && has_more_peers())
+        // The last survey has failed, or this node's clock has jumped since.
+        if age >= RETRY && self.now(None).is_none() {
+            return true;
+        }
+
+        // It takes two peers to outvote a wrong clock.
+        let had_few_answers = last.answers < 2;
+        age >= SHORT_INTERVAL && had_few_answers && self.survey.connected_members() > last.answers
     }
 
     /// Asks the peers once, if that is due and no other caller is asking them.
@@ -106,6 +117,7 @@ impl WallClock {
         format!("the time is not confirmed: {}", failure.as_deref().unwrap_or(NO_ANSWER))
     }
 
+    /// Asks the peers for their clocks once, and stores the outcome.
     async fn read_clocks(&self, since: Option<Instant>, reminder: &mut Reminder) {
         let is_retry = self.last().as_ref().is_some_and(|last| last.failure.is_some());
         let began = Instant::now();
@@ -113,11 +125,13 @@ impl WallClock {
 
         // If no peer confirms a time, the previous reading stays in use for as long as this node's clock is steady.
         let result = self.judge(began, &answers);
-        if let Ok(reading) = result
-            && (reading.has_witness || self.survey.0.witnessed_time(since).is_none())
-        {
-            self.survey.0.lock().reading = Some(reading);
+        if let Ok(reading) = result {
+            let has_better_reading = !reading.has_witness && self.survey.0.witnessed_time(since).is_some();
+            if !has_better_reading {
+                self.survey.0.lock().reading = Some(reading);
+            }
         }
+
         let answers = answers.iter().filter(|status| status.wall_time > 0).count();
         *self.last() = Some(Attempt { ended: Instant::now(), answers, failure: result.err() });
 
@@ -126,34 +140,64 @@ impl WallClock {
         }
     }
 
+    /// Returns the time that `answers` confirm, or why they confirm none.
     fn judge(&self, began: Instant, answers: &[Status]) -> Result<Reading, String> {
         let presence = &self.survey.0;
         let ended = Instant::now();
+
         let reported = |micros| (micros > 0).then(|| Duration::from_micros(micros));
-        let own_earlier = presence.lock().reading.filter(|it| it.has_witness).map(|it| it.at(ended));
+        let previous = presence.lock().reading.filter(|reading| reading.has_witness);
+        let earlier = match previous {
+            Some(reading) => Some(reading.at(ended)),
+            None => answers.iter().find_map(|status| reported(status.confirmed_time)),
+        };
         let clocks = Clocks {
             own: presence.environment.clock.wall(),
             peers: answers.iter().filter_map(|status| reported(status.wall_time)).collect(),
             took: ended - began,
-            earlier: own_earlier
-                .or_else(|| answers.iter().find_map(|status| reported(status.confirmed_time))),
+            earlier,
         };
 
-        let confirmed = match (&clocks.peers[..], clocks.confirm()) {
-            // A sole voter is a quorum, and must not depend on peers that it only lists.
-            ([], _) if self.survey.is_sole_voter() => clocks.own,
-            // Releases up to 0.1.1 answer without a time, and a cluster must serve while it is upgraded from them.
-            ([], _) if !answers.is_empty() => clocks.own,
-            (_, Some(confirmed)) if clocks.took <= MAX_DURATION => confirmed,
-            ([peer], None) => return Err(disagreement(clocks.own.abs_diff(*peer), answers)),
-            _ => return Err(NO_ANSWER.into()),
+        let has_witness = !clocks.peers.is_empty();
+        let confirmed = if has_witness {
+            confirm_with_peers(&clocks, answers)?
+        } else if self.may_trust_own_clock(answers) {
+            clocks.own
+        } else {
+            return Err(NO_ANSWER.into());
         };
-        Ok(Reading { began, ended, own: clocks.own, confirmed, has_witness: !clocks.peers.is_empty() })
+        Ok(Reading { began, ended, own: clocks.own, confirmed, has_witness })
+    }
+
+    /// Returns whether this node may use its own clock, given that none of `answers` has a time.
+    fn may_trust_own_clock(&self, answers: &[Status]) -> bool {
+        // A sole voter is a quorum, and must not depend on peers that it only lists.
+        if self.survey.is_sole_voter() {
+            return true;
+        }
+
+        // Releases up to 0.1.1 answer without a time, and a cluster must serve while it is upgraded from them.
+        !answers.is_empty()
     }
 
     fn last(&self) -> MutexGuard<'_, Option<Attempt>> {
         self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns the time that the clocks confirm, given that at least one peer has reported its own.
+fn confirm_with_peers(clocks: &Clocks, answers: &[Status]) -> Result<Duration, String> {
+    let Some(confirmed) = clocks.confirm() else {
+        return Err(match clocks.peers[..] {
+            [peer] => disagreement(clocks.own.abs_diff(peer), answers),
+            _ => NO_ANSWER.into(),
+        });
+    };
+
+    if clocks.took > MAX_DURATION {
+        return Err(NO_ANSWER.into());
+    }
+    Ok(confirmed)
 }
 
 fn disagreement(difference: Duration, answers: &[Status]) -> String {
