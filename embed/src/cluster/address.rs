@@ -13,6 +13,7 @@ pub(super) const MAX_PEERS: usize = 64;
 #[derive(Clone, Debug)]
 pub(crate) struct Address {
     url: String,
+    /// The offset of `host:port` in `url`.
     host_at: usize,
     parsed: PeerAddress,
 }
@@ -24,11 +25,15 @@ impl Address {
         if !matches!(scheme, "quic" | "http" | "https") {
             return Err(format!("{text:?} has an unknown scheme: write HOST:PORT"));
         }
+
         let parsed = rest.parse::<PeerAddress>().map_err(|error| error.to_string())?;
         if matches!(parsed, PeerAddress::Socket(address) if address.ip().is_unspecified()) {
             return Err(format!("peers cannot connect to {parsed}: give this machine's name or IP address"));
         }
-        Ok(Self { url: format!("{scheme}://{parsed}"), host_at: scheme.len() + "://".len(), parsed })
+
+        let url = format!("{scheme}://{parsed}");
+        let host_at = scheme.len() + "://".len();
+        Ok(Self { url, host_at, parsed })
     }
 
     /// Parses items that may themselves be lists. The result is sorted and has no duplicates.
@@ -38,6 +43,7 @@ impl Address {
             items.filter(|item| !item.is_empty()).map(Self::parse).collect::<Result<Vec<_>, _>>()?;
         all.sort();
         all.dedup();
+
         if all.len() > MAX_PEERS {
             return Err(format!("{} addresses are listed, and the limit is {MAX_PEERS}", all.len()));
         }

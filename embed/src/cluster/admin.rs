@@ -20,7 +20,8 @@ use crate::{
     members::Record,
 };
 
-/// Peers that join share the port's limit of calls, so operators get only a part of it.
+/// The most concurrent requests from operators. They share the port's limit of calls with joining peers, so they get
+/// only a part of it.
 pub(super) const MAX_REQUESTS: usize = 16;
 
 /// A node that takes longer to show that it is ready counts as not ready.
@@ -74,16 +75,14 @@ async fn report(presence: &Presence) -> Report {
         what: problem.what,
         advice: problem.advice,
     });
+    // A response has a limited size, so it omits the client URLs.
+    let members = state.members.into_iter().map(|member| Record { client_urls: Vec::new(), ..member });
+
     Report {
         cluster: state.cluster,
         id: state.id,
         address: presence.settings.address(),
-        // A response has a limited size.
-        members: state
-            .members
-            .into_iter()
-            .map(|member| Record { client_urls: Vec::new(), ..member })
-            .collect(),
+        members: members.collect(),
         library: env!("CARGO_PKG_VERSION").to_owned(),
         release: health.release(),
         role: format!("{:?}", status.role).to_lowercase(),
@@ -95,17 +94,17 @@ async fn report(presence: &Presence) -> Report {
     }
 }
 
-/// Has the next start skip a step. Any step but one that the node is stuck at could have been acknowledged.
+/// Makes the next start skip a step. The node must be stuck at that step: any other could have been acknowledged.
 async fn skip(presence: &Presence, place: &str) -> Result<String> {
     let health = &presence.settings.health;
     let not_stuck = format!("it is not stuck at the step {place}");
-    let (Ok(place), Some(dir)) = (place.parse(), presence.environment.disk.path()) else {
-        return Err(Error::Refused(not_stuck));
-    };
+    let Ok(place) = place.parse() else { return Err(Error::Refused(not_stuck)) };
+    let Some(dir) = presence.environment.disk.path() else { return Err(Error::Refused(not_stuck)) };
 
     if skip_file::read(&dir).contains(&place) {
         return Ok(String::new());
     }
+
     if is_stuck_at(health, place).await {
         skip_file::add(&dir, place).map_err(|error| Error::Refused(format!("{}: {error}", dir.display())))?;
 
@@ -113,7 +112,9 @@ async fn skip(presence: &Presence, place: &str) -> Result<String> {
             warn!("an operator has asked to skip the step at index {place}");
             return Ok(String::new());
         }
-        // The step has ended meanwhile, perhaps before there was a file for the node to remove.
+
+        // The step has ended between the two checks. The node removes the file when that happens, but the file may not
+        // have existed yet.
         skip_file::remove(&dir);
     }
 
@@ -162,7 +163,8 @@ pub(crate) mod call {
             }
             Ok(_) => Err("unexpected response".into()),
             Err(why) if why == UNKNOWN_REQUEST && is_status => {
-                // A caller with an identity would be taken for a copy or a rival.
+                // An older release still answers a probe. It is anonymous, because a caller with an identity
+                // would be taken for a copy or a rival.
                 let status =
                     protocol::ask(&port, address, protocol::Request::Probe(Caller::default())).await?;
                 Ok(Outcome::Report(Box::new(report_of_older_release(status))))

@@ -3,6 +3,22 @@
 //! Applications use [`Node`](crate::Node). [`Member`] is the layer below it, for a state machine that holds the
 //! [member list](crate::members) itself.
 //!
+//! The modules use these terms:
+//!
+//! | Term | Meaning |
+//! | --- | --- |
+//! | Node file | What a node knows about itself and its cluster, apart from Raft's state, which is in the store |
+//! | Empty node | A node whose directory has never been part of a cluster |
+//! | Token | A random number that identifies an empty node's directory |
+//! | Founder | One of the nodes that formed a cluster |
+//! | Listed peer | An address in this node's configured peer list |
+//! | Contact | A listed peer, or a last known member that this node may call |
+//! | Probe | A request for a node's status, sent to its address outside Raft |
+//! | Sponsor | The member that admits a joining node |
+//! | Rival | A node of another cluster that this node knows, or that knows this node |
+//! | Standing | The facts by which two rivals decide whose cluster goes on serving |
+//! | Origin | The fingerprint of the backup that a cluster was restored from |
+//!
 //! | Module | Job |
 //! | --- | --- |
 //! | `start` | Obtains a store and an identity, and starts Raft |
@@ -140,39 +156,54 @@ struct Waiting {
     health: Health,
     began: Instant,
     pause: Duration,
+    /// Limits the log messages before [`Self::PATIENCE`] has passed.
     early: Reminder,
+    /// Limits the warnings after that.
     late: Reminder,
 }
 
 impl Waiting {
-    /// The pause between two attempts grows from the first value to the second.
-    const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+    /// The pause between two attempts starts at this value, and grows up to [`Self::MAX_PAUSE`].
+    const MIN_PAUSE: Duration = Duration::from_millis(50);
+    const MAX_PAUSE: Duration = Duration::from_millis(500);
 
     /// Waiting is normal while the other nodes start. After this long it is logged as a warning.
     const PATIENCE: Duration = Duration::from_secs(5);
 
     fn begin(settings: &Settings) -> Self {
-        let (early, late) = (Reminder::every(Self::PATIENCE), Reminder::every(Duration::from_secs(30)));
-        Self { health: settings.health.clone(), began: Instant::now(), pause: Self::PAUSES.0, early, late }
+        Self {
+            health: settings.health.clone(),
+            began: Instant::now(),
+            pause: Self::MIN_PAUSE,
+            early: Reminder::every(Self::PATIENCE),
+            late: Reminder::every(Duration::from_secs(30)),
+        }
     }
 
+    /// Reports why the node waits, and sleeps until its next attempt.
     async fn because(&mut self, why: &str) {
         self.health.waiting(why);
+
         let is_early = self.began.elapsed() < Self::PATIENCE;
-        if is_early && self.early.is_due(why) {
-            info!("this node is waiting: {why}");
-        } else if !is_early && self.late.is_due(why) {
-            warn!("this node is waiting: {why}");
+        let reminder = if is_early { &mut self.early } else { &mut self.late };
+        if reminder.is_due(why) {
+            if is_early {
+                info!("this node is waiting: {why}");
+            } else {
+                warn!("this node is waiting: {why}");
+            }
         }
+
         sleep(self.pause).await;
-        self.pause = (self.pause * 3 / 2).min(Self::PAUSES.1);
+        self.pause = (self.pause * 3 / 2).min(Self::MAX_PAUSE);
     }
 }
 
-/// Limits a log message about a lasting condition to when its text changes, and to a reminder.
+/// Limits the logging of a lasting condition: a message is due when its text changes, and again after each interval.
 #[derive(Debug)]
 struct Reminder {
     interval: Duration,
+    /// The last message that was due, and when.
     last: Option<(String, Instant)>,
 }
 
@@ -181,6 +212,7 @@ impl Reminder {
         Self { interval, last: None }
     }
 
+    /// Returns whether `text` should be logged now. If so, it counts as logged.
     fn is_due(&mut self, text: &str) -> bool {
         let is_due =
             self.last.as_ref().is_none_or(|(last, at)| last != text || at.elapsed() >= self.interval);

@@ -30,31 +30,34 @@ use crate::{
 /// How long a [caller](Presence::callers) is remembered. It calls again every second.
 pub(super) const CALLER_LIFETIME: Duration = Duration::from_secs(5);
 
-/// The part of a running member that admits other nodes.
+/// The part of a running member that admits other nodes, and answers questions about Raft's state.
 pub(super) trait Sponsor: Send + Sync {
     fn has_leader(&self) -> bool;
     fn is_sole_voter(&self) -> bool;
+    /// Returns the commit index.
     fn commit(&self) -> u64;
     fn is_connected(&self, id: u64) -> bool;
-    /// Returns whether a recent sample says that member `id` was removed, and that no member has `address`.
+    /// Returns whether member `id` was removed and no member has `address`, by a view that may be slightly stale.
     fn was_removed(&self, id: u64, address: &Address) -> bool;
     /// Like [`Sponsor::was_removed`], with a linearizable read. Returns `None` if that fails.
     fn confirm_removal(&self, id: u64, address: Address) -> BoxFuture<Option<bool>>;
     fn admit(self: Arc<Self>, join: Join) -> BoxFuture<Result<Welcome, Refusal>>;
 }
 
+/// What a node is doing, which determines what it tells its peers.
 #[derive(Clone)]
 pub(super) enum Phase {
     /// The node has yet to open its store, or to find that it has none.
     Opening,
     /// The node has no usable store and is probing its peers.
     Searching,
-    /// The node is acting on a decision. It holds the id of its join request, or 0.
+    /// The node is acting on a decision, or stopping. The number is the [`Join::attempt`] that it waits for, or 0.
     Busy(u64),
     /// The node has a store, and once Raft runs, a sponsor.
     Member(Option<Arc<dyn Sponsor>>),
 }
 
+/// What a node's start, its background tasks and its answers to peers share. It exists before Raft starts.
 pub(super) struct Presence {
     pub(super) settings: Settings,
     pub(super) environment: Environment,
@@ -102,7 +105,7 @@ impl Inner {
     }
 }
 
-/// Marks the start of a round of probes. See [`Presence::act`].
+/// The value of [`Inner::confirmations`] at the start of a round of probes. See [`Presence::act`].
 #[derive(Clone, Copy)]
 pub(super) struct Round(u64);
 
@@ -113,6 +116,7 @@ impl Presence {
         let failed = |why| Error::Start(format!("{}: {why}", disk.describe()));
         let file =
             disk.read().await.map_err(|error| failed(format!("cannot read the node file: {error}")))?;
+
         let state = match file.as_deref().map(State::from_file).transpose() {
             Ok(state) => state.unwrap_or_default(),
             // A store, if there is one, restores the identity. Without one, the node must not claim to be empty.
@@ -126,6 +130,7 @@ impl Presence {
                 )));
             }
         };
+
         let inner = Mutex::new(Inner {
             has_moved: moved::has_moved(&settings, &state),
             state,
@@ -144,20 +149,26 @@ impl Presence {
             inner,
             writing: tokio::sync::Mutex::default(),
         });
-        if let Some(network) = &presence.environment.network {
-            let presence = Arc::downgrade(&presence);
-            network.serve(Arc::new(move |request| {
-                let presence = presence.upgrade();
-                Box::pin(async move {
-                    let response = match presence {
-                        Some(presence) => respond(&presence, request).await,
-                        None => Err("it is shutting down".into()),
-                    };
-                    ResponseFrame::from(response).encode_to_vec().into()
-                })
-            }));
-        }
+
+        presence.serve_peers();
         Ok(presence)
+    }
+
+    fn serve_peers(self: &Arc<Self>) {
+        let Some(network) = &self.environment.network else { return };
+
+        // `self` owns the network, so a strong reference in the network's handler would be a cycle.
+        let presence = Arc::downgrade(self);
+        network.serve(Arc::new(move |request| {
+            let presence = presence.upgrade();
+            Box::pin(async move {
+                let response = match presence {
+                    Some(presence) => respond(&presence, request).await,
+                    None => Err("it is shutting down".into()),
+                };
+                ResponseFrame::from(response).encode_to_vec().into()
+            })
+        }));
     }
 
     pub(super) fn state(&self) -> State {
@@ -169,6 +180,7 @@ impl Presence {
         let _writing = self.writing.lock().await;
         let mut state = self.state();
         change(&mut state);
+
         if state != self.lock().state {
             self.environment.disk.write(state.to_file()).await?;
             self.lock().state = state;
@@ -188,6 +200,7 @@ impl Presence {
     pub(super) async fn remember(&self, members: Vec<Record>) -> io::Result<()> {
         let had_moved = self.lock().has_moved;
         self.update(|state| moved::remember(&self.settings, state, had_moved, members)).await?;
+
         let mut inner = self.lock();
         inner.has_moved = had_moved && moved::has_moved(&self.settings, &inner.state);
         Ok(())
@@ -204,15 +217,17 @@ impl Presence {
         self.lock().phase = phase;
     }
 
+    /// Begins a round of probes. From now on, a node that is empty says so to its peers.
     pub(super) fn begin_round(&self) -> Round {
         let mut inner = self.lock();
         inner.phase = Phase::Searching;
         Round(inner.confirmations)
     }
 
-    /// Stops claiming to be empty, in order to act on the answers of `round`. Returns `false` if this node has
-    /// confirmed that it is empty since the round began: the answers may then describe a cluster whose last
-    /// member is gone, and a new one is being formed.
+    /// Stops claiming to be empty, in order to act on the answers of `round`.
+    ///
+    /// Returns `false`, and changes nothing, if this node has confirmed that it is empty since the round began. A peer
+    /// is then forming a new cluster with it, and the answers may describe an older one whose last member is gone.
     pub(super) fn act(&self, round: Round) -> bool {
         let mut inner = self.lock();
         let is_current = inner.confirmations == round.0;
@@ -231,8 +246,10 @@ impl Presence {
     pub(super) fn confirmed_time(&self, since: Option<Instant>) -> Option<Duration> {
         let reading = self.lock().reading?;
         let now = Instant::now();
+
         let is_recent = since.is_none_or(|since| reading.began >= since);
-        (is_recent && reading.is_steady(now, self.environment.clock.wall())).then(|| reading.at(now))
+        let is_valid = is_recent && reading.is_steady(now, self.environment.clock.wall());
+        is_valid.then(|| reading.at(now))
     }
 
     /// Like [`Presence::confirmed_time`], unless the time rests on this node's clock alone.
@@ -253,6 +270,7 @@ impl Presence {
         for member in self.state().others() {
             all.extend(Address::all_of(member).filter(|address| self.may_contact(member.id, address)));
         }
+
         all.retain(|address| Some(address) != self.settings.advertise.as_ref());
         all
     }
@@ -262,8 +280,10 @@ impl Presence {
         self.lock().recent_callers().cloned().collect()
     }
 
-    /// Starts to report that this node serves. Returns `false` if it has a caller that is not in `known`, the callers
-    /// from before its last probes: that one may have answered before it was ready, and since decided to serve too.
+    /// Starts to report that this node serves. `known` holds the callers from before its last round of probes.
+    ///
+    /// Returns `false`, and does not serve, if another caller has appeared since. That node may have answered the
+    /// probe before it was ready, and then decided to serve too.
     pub(super) fn begin_serving(&self, known: &[Address]) -> bool {
         let mut inner = self.lock();
         let knows_all = inner.recent_callers().all(|caller| known.contains(caller));
@@ -274,31 +294,27 @@ impl Presence {
     /// Asks each address for its status, concurrently.
     pub(super) async fn probe(&self, addresses: impl IntoIterator<Item = Address>) -> Vec<Answer> {
         let Some(network) = &self.environment.network else { return Vec::new() };
-        let (State { cluster, id, .. }, contacts) = (self.state(), self.contacts());
+        let State { cluster, id, .. } = self.state();
+        let contacts = self.contacts();
         let is_member = matches!(self.lock().phase, Phase::Member(_));
-        let request = |address: Address| {
-            let expects_member = is_member && contacts.contains(&address);
-            (
-                address,
-                Request::Probe(Caller { address: self.settings.address(), cluster, id, expects_member }),
-            )
-        };
+
         let addresses: BTreeSet<Address> = addresses.into_iter().collect();
-        protocol::ask_all(network, addresses.into_iter().map(request).collect()).await
+        let mut requests = Vec::new();
+        for address in addresses {
+            let expects_member = is_member && contacts.contains(&address);
+            let caller = Caller { address: self.settings.address(), cluster, id, expects_member };
+            requests.push((address, Request::Probe(caller)));
+        }
+        protocol::ask_all(network, requests).await
     }
 
     /// Appends advice to an error that a full disk may have caused.
     pub(super) fn explain(&self, error: &dyn std::fmt::Display) -> String {
-        match self.environment.disk.former_data() {
-            Some(paths) => {
-                let error = error.to_string();
-                format!(
-                    "{}. If the disk is full, delete this node's former data, which it no longer uses: {paths}",
-                    error.trim_end_matches('.')
-                )
-            }
-            None => error.to_string(),
-        }
+        let Some(paths) = self.environment.disk.former_data() else { return error.to_string() };
+        format!(
+            "{}. If the disk is full, delete this node's former data, which it no longer uses: {paths}",
+            error.to_string().trim_end_matches('.')
+        )
     }
 
     /// Releases the port and the directory.

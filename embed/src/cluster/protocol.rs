@@ -34,8 +34,10 @@ pub(super) enum Request {
     /// Asks the node to confirm that it is still empty and has this token. It answers with its status.
     #[prost(fixed64, tag = "2")]
     Confirm(u64),
+    /// Asks a member to admit the caller. It answers with a [`Welcome`].
     #[prost(message, tag = "3")]
     Join(Join),
+    /// An operator's request.
     #[prost(message, tag = "4")]
     Admin(admin::Request),
 }
@@ -51,7 +53,7 @@ pub(super) struct Caller {
     /// The id in its node file, also if its store is unusable.
     #[prost(uint64, tag = "3")]
     pub(super) id: u64,
-    /// It is a member, and lists the probed address or has a member there.
+    /// The sender is a member, and the probed address is in its peer list or belongs to a member of its cluster.
     #[prost(bool, tag = "4")]
     pub(super) expects_member: bool,
 }
@@ -135,7 +137,7 @@ pub(super) struct Status {
     /// Another address at which the caller's id answers, or empty.
     #[prost(string, tag = "12")]
     pub(super) holder: String,
-    /// The caller's id is not known at the caller's address, and is connected.
+    /// The node is connected to the caller's id, but does not know that id at the caller's address.
     #[prost(bool, tag = "13")]
     pub(super) is_caller_connected: bool,
     /// The caller's id was removed, and no member has taken over its address.
@@ -161,7 +163,7 @@ pub(super) struct Status {
     pub(super) is_opening: bool,
 }
 
-/// What decides between two clusters that have met.
+/// The facts that decide which of two clusters that have met goes on serving.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(super) struct Standing {
     /// The cluster has a leader, and the other fields are current.
@@ -226,8 +228,10 @@ pub(super) async fn call(
     request: Request,
     limit: Duration,
 ) -> Result<Response, Refusal> {
-    let call = network.call(address.parsed(), RequestFrame { request: Some(request) }.encode_to_vec().into());
+    let frame = RequestFrame { request: Some(request) };
+    let call = network.call(address.parsed(), frame.encode_to_vec().into());
     let bytes = timeout(limit, call).await.map_err(|_| "no response".to_owned())??;
+
     let ResponseFrame { response, is_final } = ResponseFrame::decode(bytes).unwrap_or_default();
     match response {
         Some(Response::Refused(why)) => Err(Refusal { why: why.replace(char::is_control, " "), is_final }),
@@ -248,7 +252,7 @@ pub(super) async fn ask(
     }
 }
 
-/// Sends such requests concurrently, and returns the answers sorted by address.
+/// Like [`ask`], for several requests at once. Returns the answers sorted by address.
 pub(super) async fn ask_all(network: &Arc<dyn Network>, requests: Vec<(Address, Request)>) -> Vec<Answer> {
     let mut calls = JoinSet::new();
     for (address, request) in requests {
@@ -258,6 +262,7 @@ pub(super) async fn ask_all(network: &Arc<dyn Network>, requests: Vec<(Address, 
             (address, status)
         });
     }
+
     let mut answers = calls.join_all().await;
     answers.sort_by(|a, b| a.0.cmp(&b.0));
     answers

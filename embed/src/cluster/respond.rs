@@ -11,88 +11,114 @@ use super::{
     address::{Address, MAX_PEERS},
     admin,
     presence::{CALLER_LIFETIME, Inner, Phase, Presence},
-    protocol::{self, Caller, Refusal, Request, RequestFrame, Response, Status},
+    protocol::{self, Caller, Join, Refusal, Request, RequestFrame, Response, Status, Welcome},
 };
 
-/// How long the holder of an id has to answer. The caller waits for [`protocol::QUICK`].
+/// How long to wait for an answer from the caller's former address. The caller itself waits for [`protocol::QUICK`].
 const HOLDER_TIMEOUT: Duration = Duration::from_millis(1200);
 
-/// How long a read of the member list may take. The caller also waits for [`HOLDER_TIMEOUT`].
+/// How long a read of the member list may take. Together with [`HOLDER_TIMEOUT`], it must fit in the caller's wait.
 const READ_TIMEOUT: Duration = Duration::from_millis(600);
 
 pub(super) async fn respond(presence: &Presence, request: Bytes) -> Result<Response, Refusal> {
     match RequestFrame::decode(request).ok().and_then(|frame| frame.request) {
         Some(Request::Probe(caller)) => Ok(Response::Status(answer_probe(presence, &caller).await)),
-        Some(Request::Confirm(token)) => {
-            let mut inner = presence.lock();
-            let status = status(&presence.settings, &inner);
-            if token == 0 || status.token != token {
-                return Err("it is no longer the empty node that answered".into());
-            }
-            inner.confirmations += 1;
-            Ok(Response::Status(status))
-        }
-        Some(Request::Join(join)) => {
-            let Phase::Member(Some(sponsor)) = presence.lock().phase.clone() else {
-                return Err("it is not running as a member yet".into());
-            };
-            if presence.lock().has_moved {
-                // It does not yet know all the addresses that the new member must avoid.
-                return Err("it has yet to publish its new address".into());
-            }
-            let (welcome, state) = (sponsor.admit(join).await?, presence.state());
-            Ok(Response::Welcome(protocol::Welcome {
-                origin: state.origin,
-                avoided: state.avoided,
-                ..welcome
-            }))
-        }
+        Some(Request::Confirm(token)) => answer_confirm(presence, token).map(Response::Status),
+        Some(Request::Join(join)) => answer_join(presence, join).await.map(Response::Welcome),
         Some(Request::Admin(request)) => admin::respond(presence, request).await,
         None => Err(protocol::UNKNOWN_REQUEST.into()),
     }
 }
 
+/// Answers the second round of a formation or a restore.
+fn answer_confirm(presence: &Presence, token: u64) -> Result<Status, Refusal> {
+    let mut inner = presence.lock();
+    let status = status(&presence.settings, &inner);
+    if token == 0 || status.token != token {
+        return Err("it is no longer the empty node that answered".into());
+    }
+
+    // This invalidates the answers that the node is collecting itself. See `Presence::act`.
+    inner.confirmations += 1;
+    Ok(status)
+}
+
+async fn answer_join(presence: &Presence, join: Join) -> Result<Welcome, Refusal> {
+    let Phase::Member(Some(sponsor)) = presence.lock().phase.clone() else {
+        return Err("it is not running as a member yet".into());
+    };
+    if presence.lock().has_moved {
+        // This node does not yet know all the addresses that the new member must avoid.
+        return Err("it has yet to publish its new address".into());
+    }
+
+    let welcome = sponsor.admit(join).await?;
+    let state = presence.state();
+    Ok(Welcome { origin: state.origin, avoided: state.avoided, ..welcome })
+}
+
 async fn answer_probe(presence: &Presence, caller: &Caller) -> Status {
-    // This comes first, so that a caller who hears that this node does not serve yet is known by the time it does.
+    // Note the caller before reading the status. If the caller then hears that this node does not serve yet,
+    // `Presence::begin_serving` is sure to see that caller.
     note_caller(&mut presence.lock(), caller);
     let mut status = status(&presence.settings, &presence.lock());
 
     status.wall_time = micros(presence.environment.clock.wall());
     status.confirmed_time = presence.witnessed_time(None).map_or(0, micros);
 
+    // An anonymous probe has no address.
     let Ok(address) = Address::parse(&caller.address) else { return status };
     status.knows_caller = presence.contacts().contains(&address);
-    if caller.cluster != status.cluster || caller.id == 0 {
-        return status;
+
+    let has_id_in_this_cluster = caller.cluster == status.cluster && caller.id != 0;
+    if has_id_in_this_cluster {
+        report_on_id(presence, caller, address, &mut status).await;
     }
-    // A node without a usable store answers too, because it may need the caller for a quorum.
+    status
+}
+
+/// Adds to `status` what this node knows about the caller's id: whether it was removed, or is in use elsewhere.
+///
+/// A node without a usable store does this too, because it may need the caller for a quorum.
+async fn report_on_id(presence: &Presence, caller: &Caller, address: Address, status: &mut Status) {
     let state = presence.state();
-    let known = state.member(caller.id);
-    let is_new_here = known.is_none_or(|known| !address.belongs_to(known));
-    let former = known.filter(|_| is_new_here).and_then(|known| Address::all_of(known).next());
+    let record = state.member(caller.id);
+    let is_new_address = record.is_none_or(|record| !address.belongs_to(record));
+    let former_address = record.filter(|_| is_new_address).and_then(|record| Address::all_of(record).next());
+
     let phase = presence.lock().phase.clone();
     if let Phase::Member(Some(sponsor)) = phase {
         status.is_caller_removed = sponsor.was_removed(caller.id, &address);
-        status.is_caller_connected = is_new_here && sponsor.is_connected(caller.id);
-        // A caller without a store joins if it hears of a leader, so it must not miss its removal.
-        if !caller.expects_member && status.has_leader && !status.is_caller_removed {
-            let removal =
-                timeout(READ_TIMEOUT, sponsor.confirm_removal(caller.id, address)).await.ok().flatten();
-            status.has_leader = removal.is_some();
-            status.is_caller_removed = removal == Some(true);
+        status.is_caller_connected = is_new_address && sponsor.is_connected(caller.id);
+
+        // A caller without a store joins if it hears of a leader, so it must not miss its removal. The view above may
+        // be stale. Report a leader only if a linearizable read has checked it.
+        let caller_would_join = !caller.expects_member && status.has_leader && !status.is_caller_removed;
+        if caller_would_join {
+            let read = sponsor.confirm_removal(caller.id, address);
+            let is_removed = timeout(READ_TIMEOUT, read).await.ok().flatten();
+            status.has_leader = is_removed.is_some();
+            status.is_caller_removed = is_removed == Some(true);
         }
     }
+
+    // The caller has this node's own id. It may be this very node, through an alias in the peer list.
     if caller.id == state.id {
-        // An alias in the peer list can lead a node to itself.
         if caller.address != status.address {
             status.holder = status.address.clone();
         }
-    } else if let Some(former) = former.filter(|former| presence.may_contact(caller.id, former))
-        && is_held_at(presence, &former, caller).await
-    {
-        status.holder = former.to_string();
+        return;
     }
-    status
+
+    // If the id still answers at its former address, the caller is a copy (decision 42).
+    if let Some(former) = former_address
+        && presence.may_contact(caller.id, &former)
+    {
+        let is_held = is_held_at(presence, &former, caller).await;
+        if is_held {
+            status.holder = former.to_string();
+        }
+    }
 }
 
 /// Encodes a time for a [`Status`], in which 0 means that there is none.
@@ -103,6 +129,7 @@ fn micros(time: Duration) -> u64 {
 /// Remembers a member of another cluster that expects one of its own here.
 fn note_caller(inner: &mut Inner, caller: &Caller) {
     inner.callers.retain(|_, at| at.elapsed() < CALLER_LIFETIME);
+
     let is_foreign = caller.expects_member && caller.cluster != inner.state.cluster;
     if is_foreign
         && inner.callers.len() < MAX_PEERS
@@ -117,10 +144,12 @@ async fn is_held_at(presence: &Presence, address: &Address, caller: &Caller) -> 
     let Some(network) = presence.environment.network.as_deref() else { return false };
     let probe = protocol::ask(network, address, Request::Probe(Caller::default()));
     let Ok(Ok(found)) = timeout(HOLDER_TIMEOUT, probe).await else { return false };
-    (found.cluster, found.id.max(found.stored_id)) == (caller.cluster, caller.id)
-        && found.address != caller.address
+
+    let has_same_id = found.cluster == caller.cluster && found.id.max(found.stored_id) == caller.id;
+    has_same_id && found.address != caller.address
 }
 
+/// Returns the part of a status that does not depend on the caller or the time.
 fn status(settings: &Settings, inner: &Inner) -> Status {
     let state = &inner.state;
     let status = Status {
@@ -129,12 +158,14 @@ fn status(settings: &Settings, inner: &Inner) -> Status {
         stored_id: state.id,
         ..Status::default()
     };
+
     match &inner.phase {
         Phase::Opening => Status { is_opening: state.others().next().is_none(), ..status },
         Phase::Searching if state.is_empty() => {
             let may_form = !settings.join_only && inner.restores == 0;
-            let peers = settings.peers.iter().filter(|_| may_form).map(ToString::to_string);
-            Status { token: state.token, peers: peers.collect(), restores: inner.restores, ..status }
+            let peers =
+                if may_form { settings.peers.iter().map(ToString::to_string).collect() } else { Vec::new() };
+            Status { token: state.token, peers, restores: inner.restores, ..status }
         }
         Phase::Searching => status,
         Phase::Busy(attempt) => Status { attempt: *attempt, ..status },
@@ -157,11 +188,7 @@ mod tests {
     use quorate_runtime_tokio::BoxFuture;
 
     use super::{
-        super::{
-            presence::Sponsor,
-            protocol::{Join, Welcome},
-            system,
-        },
+        super::{presence::Sponsor, system},
         *,
     };
 

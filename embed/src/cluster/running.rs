@@ -56,6 +56,7 @@ pub(crate) struct AnyMember {
 }
 
 impl AnyMember {
+    /// Starts the tasks of a member whose Raft node runs, and lets it admit other nodes.
     pub(super) fn new(
         presence: &Arc<Presence>,
         client: Client,
@@ -66,17 +67,20 @@ impl AnyMember {
         known.retain(|member| member.id != state.id);
         known.push(presence.settings.record(state.id));
 
-        let mut options =
-            Options::new(state.cluster, known.clone(), transport.clone().map_or(Peers::None, Peers::Managed));
+        let had_published = state.member(state.id).is_some_and(|own| own.version > 0);
+
+        let peers = transport.clone().map_or(Peers::None, Peers::Managed);
+        let mut options = Options::new(state.cluster, known.clone(), peers);
         options.max_learners = presence.settings.max_learners;
         options.is_admitted = true;
         options.seats = Some(presence.settings.seats);
-        let had_published = state.member(state.id).is_some_and(|own| own.version > 0);
         options.cached = state.members;
         keep_addresses(&mut options, presence);
         let member = Self { had_published, ..Self::supervised(presence.clone(), client, options, None) };
 
-        if let Some((network, transport)) = presence.environment.network.clone().zip(transport) {
+        if let Some(network) = presence.environment.network.clone()
+            && let Some(transport) = transport
+        {
             let client = member.client.clone();
             let views = member.views.clone();
             let sponsor = Admission { client, network, transport, views, known, turn: Mutex::default() };
@@ -99,6 +103,7 @@ impl AnyMember {
         let controllers = Controllers::start_with(&client, options);
         let views = controllers.views.clone();
         let problems = controllers.problems.clone();
+
         let (report, stopped) = watch::channel(None);
         let mut supervisor = JoinSet::new();
         supervisor.spawn(supervise(
@@ -109,6 +114,7 @@ impl AnyMember {
             manual,
             report,
         ));
+
         Self {
             client,
             transport,
@@ -126,7 +132,8 @@ impl AnyMember {
     }
 
     pub(super) fn transport(&self) -> Option<Arc<QuicTransport>> {
-        (self.transport.clone()? as Arc<dyn Any + Send + Sync>).downcast().ok()
+        let transport: Arc<dyn Any + Send + Sync> = self.transport.clone()?;
+        transport.downcast().ok()
     }
 
     pub(crate) fn set_secret(&self, secrets: &str) -> Result<()> {
@@ -138,12 +145,13 @@ impl AnyMember {
     }
 
     pub(crate) async fn stopped(&self) -> Stopped {
-        // The Raft node wakes its waiters in order, the supervisor first. The channel would wake them at random,
-        // which a simulation could not reproduce.
+        // Wait for the Raft node first, which wakes its waiters in order, beginning with the supervisor. The channel
+        // would wake them in a random order, which a simulation could not reproduce.
         let stopped = self.raft().stopped().await;
         let reason =
             self.stopped.clone().wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
-        // There is none if the supervisor was cancelled with its runtime.
+
+        // The channel has no reason if the supervisor was cancelled with its runtime.
         reason.unwrap_or(Stopped::Runtime(stopped))
     }
 
@@ -179,14 +187,16 @@ impl AnyMember {
         let mut views = self.views.clone();
         let id = self.raft().id();
         let own = self.presence.settings.record(id.0);
+
         loop {
             let ready = views
-                .wait_for(|view| view.as_ref().is_some_and(|it| is_ready(it, self.client.cluster, &own)));
-            match timeout(REMINDER, ready).await.map(|ready| ready.is_ok()) {
+                .wait_for(|view| view.as_ref().is_some_and(|view| is_ready(view, self.client.cluster, &own)));
+            let outcome = timeout(REMINDER, ready).await.map(|ready| ready.is_ok());
+            match outcome {
                 Ok(true) => return Ok(()),
-                // The views end when the node stops.
+                // The channel of views closes when the node stops.
                 Ok(false) => return Err(self.stopped().await),
-                Err(_) => {
+                Err(_elapsed) => {
                     let why = self
                         .presence
                         .explain(&"this node is waiting to catch up with a quorum of its cluster");
@@ -198,7 +208,9 @@ impl AnyMember {
 
     pub(super) async fn until_joined(&self) -> Result<(), Stopped> {
         let status = self.raft().status().await;
-        if self.had_published && status.is_ok_and(|it| has_joined(&it.raft.membership, self.raft().id())) {
+        let was_ready_before = self.had_published
+            && status.is_ok_and(|status| has_joined(&status.raft.membership, self.raft().id()));
+        if was_ready_before {
             return Ok(());
         }
         self.until_ready().await
@@ -207,15 +219,24 @@ impl AnyMember {
 
 /// Returns whether `view` shows that the node that is configured as `own` may serve.
 fn is_ready(view: &View, cluster: u64, own: &Record) -> bool {
-    let is_published =
-        |listed: &Record| listed.version > 0 && (own.name.is_empty() || !listed.name.is_empty());
-    let has_joined =
-        view.is_committed && has_joined(&view.raft, NodeId(own.id)) && !view.list.joining.contains(&own.id);
-    view.current && has_joined && view.member(cluster, own.id).is_some_and(is_published)
+    let is_published = |listed: &Record| {
+        let lacks_name = listed.name.is_empty() && !own.name.is_empty();
+        listed.version > 0 && !lacks_name
+    };
+
+    // Either Raft's membership or the member list may say that the node still waits for its promotion.
+    let has_joined_raft = view.is_committed && has_joined(&view.raft, NodeId(own.id));
+    let is_marked_joining = view.list.joining.contains(&own.id);
+
+    view.current
+        && has_joined_raft
+        && !is_marked_joining
+        && view.member(cluster, own.id).is_some_and(is_published)
 }
 
 /// Returns whether `id` is a member that is not waiting for its promotion.
 fn has_joined(membership: &Membership, id: NodeId) -> bool {
+    // In a joint configuration (§6), a node that is not among the outgoing voters may be on its way in.
     let is_being_promoted = !membership.outgoing().is_empty() && !membership.outgoing().contains(&id);
     membership.contains(id) && !membership.joining().contains(&id) && !is_being_promoted
 }
@@ -224,7 +245,8 @@ fn has_joined(membership: &Membership, id: NodeId) -> bool {
 fn keep_addresses(options: &mut Options, presence: &Arc<Presence>) {
     let saved = Arc::new(Notify::new());
     if presence.lock().has_moved {
-        // The members from before the move must be recorded before the list shows the move.
+        // Publish the new address only after the first save. Until the list shows the move, a save records the members
+        // that this node must avoid: see `moved::remember`.
         let saved = saved.clone();
         options.publish_after = Some(Box::pin(async move { saved.notified().await }));
     }
@@ -233,7 +255,11 @@ fn keep_addresses(options: &mut Options, presence: &Arc<Presence>) {
     options.save = Some(Arc::new(move |members| {
         let presence = saver.clone();
         let saved = saved.clone();
-        Box::pin(async move { presence.remember(members).await.map(|()| saved.notify_one()) })
+        Box::pin(async move {
+            presence.remember(members).await?;
+            saved.notify_one();
+            Ok(())
+        })
     }));
 
     let filter = presence.clone();
@@ -285,19 +311,14 @@ async fn supervise(
 
     let reason = tokio::select! {
         biased;
-        stopped = raft.stopped() => match (raft.state_mismatch(), &stopped.why) {
-            (Some(StateMismatch::Lost { .. }), _) if manual.is_none() => Stopped::LostState(raft.id()),
-            (None, StopReason::Storage(why)) => {
-                Stopped::Runtime(runtime::Stopped { why: StopReason::Storage(presence.explain(why).into()) })
-            }
-            _ => Stopped::Runtime(stopped),
-        },
+        stopped = raft.stopped() => explain_raft_stop(&presence, raft, stopped, manual.is_some()),
         expelled = controllers.expelled() => match &manual {
             Some(dir) => manual::stop_reason(dir, raft.id(), expelled),
             None => Stopped::Removed(raft.id()),
         },
         reason = patrol => reason,
     };
+
     if manual.is_none() && !matches!(reason, Stopped::Runtime(_)) {
         warn!("{reason}");
     }
@@ -305,6 +326,26 @@ async fn supervise(
     report.send_replace(Some(reason));
     drop(controllers);
     raft.shutdown().await;
+}
+
+/// Returns the reason to report when the Raft node has stopped by itself or was shut down.
+fn explain_raft_stop(
+    presence: &Presence,
+    raft: &runtime::Node<AnyMachine>,
+    stopped: runtime::Stopped,
+    is_manual: bool,
+) -> Stopped {
+    if let Some(mismatch) = raft.state_mismatch() {
+        // `LostState` makes a node rejoin under a new id, which a manual member never does.
+        let can_rejoin = matches!(mismatch, StateMismatch::Lost { .. }) && !is_manual;
+        return if can_rejoin { Stopped::LostState(raft.id()) } else { Stopped::Runtime(stopped) };
+    }
+
+    if let StopReason::Storage(why) = &stopped.why {
+        let why = StopReason::Storage(presence.explain(why).into());
+        return Stopped::Runtime(runtime::Stopped { why });
+    }
+    Stopped::Runtime(stopped)
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ pub(super) struct State {
     /// The cluster's id, or 0 if the node knows none.
     #[prost(fixed64, tag = "2")]
     pub(super) cluster: u64,
+    /// This node's id, or 0 if it has none.
     #[prost(uint64, tag = "3")]
     pub(super) id: u64,
     /// The tokens of the nodes that formed the cluster, in the order of their ids, if this node is one of them.
@@ -38,6 +39,7 @@ pub(super) struct State {
     /// The address for which the token was drawn. A copy of the directory at another address draws its own.
     #[prost(string, tag = "8")]
     pub(super) token_address: String,
+    /// A hash of the application's state at one log index. It belongs to the state machine.
     #[prost(message, optional, tag = "9")]
     pub(super) recorded_hash: Option<RecordedHash>,
     /// The ids and addresses of the unlisted members at the time that this directory changed its address. If it is a
@@ -64,6 +66,7 @@ pub(super) struct State {
     pub(super) contenders: Vec<String>,
 }
 
+/// A peer to whose cluster this node has yielded.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct Rival {
     #[prost(string, tag = "1")]
@@ -72,6 +75,7 @@ pub(super) struct Rival {
     pub(super) cluster: u64,
 }
 
+/// Why a node file cannot be used.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Unreadable {
     Damaged,
@@ -110,7 +114,7 @@ impl State {
 
     pub(super) fn to_file(&self) -> Vec<u8> {
         let body = self.encode_to_vec();
-        let checksum = crc32c::crc32c_append(crc32c::crc32c(&[VERSION]), &body);
+        let checksum = checksum(VERSION, &body);
         [&MAGIC[..], &[VERSION], &checksum.to_le_bytes(), &body].concat()
     }
 
@@ -118,15 +122,22 @@ impl State {
         let Some(&[version, a, b, c, d, ref body @ ..]) = bytes.strip_prefix(MAGIC) else {
             return Err(Unreadable::Damaged);
         };
+
         // The checksum covers the version, so damage is never mistaken for a newer release's file.
-        if crc32c::crc32c_append(crc32c::crc32c(&[version]), body) != u32::from_le_bytes([a, b, c, d]) {
+        let stored_checksum = u32::from_le_bytes([a, b, c, d]);
+        if checksum(version, body) != stored_checksum {
             return Err(Unreadable::Damaged);
         }
         if version != VERSION {
             return Err(Unreadable::Version(version));
         }
+
         Self::decode(body).map_err(|_| Unreadable::Damaged)
     }
+}
+
+fn checksum(version: u8, body: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&[version]), body)
 }
 
 #[cfg(test)]

@@ -57,32 +57,16 @@ pub(crate) async fn environment(
     listen: Option<SocketAddr>,
     credentials: Option<&Credentials>,
 ) -> Result<Environment> {
-    let network = match (advertise, credentials) {
-        (None, _) => None,
-        (Some(advertise), Some(credentials)) => {
-            let give_up = Instant::now() + BIND_TIMEOUT;
-            let port = loop {
-                match bind(advertise, listen, credentials) {
-                    Err(BindError::Listen { error, .. })
-                        if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < give_up => {}
-                    bound => break bound.map_err(|error| Error::Start(error.to_string()))?,
-                }
-                sleep(BIND_TIMEOUT / 50).await;
-            };
-            Some(Arc::new(port) as Arc<dyn Network>)
-        }
-        (Some(_), None) => {
-            return Err(Error::Config(
-                "a node with an advertised address needs the cluster's secret. Create one with `quorate secret` \
-                 or `openssl rand -hex 32`, and give the same one to every node"
-                    .into(),
-            ));
-        }
+    let network: Option<Arc<dyn Network>> = match advertise {
+        Some(advertise) => Some(Arc::new(open_port(advertise, listen, credentials).await?)),
+        None => None,
     };
     let lock = lock(&dir).map_err(|error| Error::Start(format!("{}: {error}", dir.display())))?;
 
-    // A start writes, so it needs the reserve if something else has filled the disk.
-    Space::of(&dir).inspect(|space| tend_reserve_file(&dir, *space, false));
+    // Starting a node writes to the disk, so it needs the reserved space if something else has filled the disk.
+    if let Some(space) = Space::of(&dir) {
+        tend_reserve_file(&dir, space, false);
+    }
 
     let disk = Directory { path: dir.into(), state, lock: Arc::new(Mutex::new(Some(lock))) };
     Ok(Environment {
@@ -93,17 +77,47 @@ pub(crate) async fn environment(
     })
 }
 
+/// Binds the peer port. If it is in use, retries for up to [`BIND_TIMEOUT`].
+async fn open_port(
+    advertise: &Address,
+    listen: Option<SocketAddr>,
+    credentials: Option<&Credentials>,
+) -> Result<PeerPort> {
+    let Some(credentials) = credentials else {
+        return Err(Error::Config(
+            "a node with an advertised address needs the cluster's secret. Create one with `quorate secret` \
+             or `openssl rand -hex 32`, and give the same one to every node"
+                .into(),
+        ));
+    };
+
+    let deadline = Instant::now() + BIND_TIMEOUT;
+    loop {
+        match bind(advertise, listen, credentials) {
+            Ok(port) => return Ok(port),
+            Err(BindError::Listen { error, .. })
+                if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {}
+            Err(error) => return Err(Error::Start(error.to_string())),
+        }
+        sleep(BIND_TIMEOUT / 50).await;
+    }
+}
+
 fn bind(
     advertise: &Address,
     listen: Option<SocketAddr>,
     credentials: &Credentials,
 ) -> Result<PeerPort, BindError> {
-    match (listen, advertise.parsed()) {
-        (Some(listen), _) => PeerPort::bind(listen, credentials),
-        (None, PeerAddress::Socket(address)) => bind_towards(advertise, address.port(), credentials),
-        (None, PeerAddress::Name { port, .. }) => bind_towards(advertise, *port, credentials),
-        (None, PeerAddress::Any(_)) => unreachable!("a parsed address has no alternatives"),
+    if let Some(listen) = listen {
+        return PeerPort::bind(listen, credentials);
     }
+
+    let port = match advertise.parsed() {
+        PeerAddress::Socket(address) => address.port(),
+        PeerAddress::Name { port, .. } => *port,
+        PeerAddress::Any(_) => unreachable!("a parsed address has no alternatives"),
+    };
+    bind_towards(advertise, port, credentials)
 }
 
 /// Binds `port` on loopback if `address` is there, and otherwise on all interfaces.
@@ -180,7 +194,8 @@ impl Directory {
         &self,
         job: impl FnOnce(&Path, &mut Option<DirectoryLock>) -> T + Send + 'static,
     ) -> BoxFuture<T> {
-        let (path, lock) = (self.path.clone(), self.lock.clone());
+        let path = self.path.clone();
+        let lock = self.lock.clone();
         Box::pin(async move {
             let mut held = lock.lock_owned().await;
             match spawn_blocking(move || job(&path, &mut held)).await {
@@ -207,11 +222,16 @@ impl Disk for Directory {
 
     fn write(&self, bytes: Vec<u8>) -> BoxFuture<io::Result<()>> {
         self.run(move |dir, held| {
-            held.as_ref().ok_or_else(|| io::Error::other("the node has stopped"))?;
+            if held.is_none() {
+                return Err(io::Error::other("the node has stopped"));
+            }
+
+            // Replace the file atomically, so that a crash leaves either the old or the new one.
             let new = dir.join(format!("{NODE_FILE}.new"));
             let mut file = File::create(&new)?;
             file.write_all(&bytes)?;
             file.sync_all()?;
+
             fs::rename(new, dir.join(NODE_FILE))?;
             File::open(dir)?.sync_all()
         })
@@ -225,14 +245,19 @@ impl Disk for Directory {
         let state = self.state;
         self.run(move |dir, _| {
             let aside = dir.join(format!("{FORMER_DATA}{}", identity.node));
-            // The state goes first: one that outlived its store would belong to no node.
-            let doing = "moving the former state aside";
-            let had_state = state != Contents::Nothing
-                && state_dir::set_aside(dir, state, &aside)
-                    .map_err(|source| storage::Error::Io { doing, source })?;
-            if RedbStore::set_aside(dir, &aside)? || had_state {
+
+            // Move the application's state first. If it outlived its store, it would belong to no node.
+            let mut had_state = false;
+            if state != Contents::Nothing {
+                had_state = state_dir::set_aside(dir, state, &aside).map_err(|source| {
+                    storage::Error::Io { doing: "moving the former state aside", source }
+                })?;
+            }
+            let had_store = RedbStore::set_aside(dir, &aside)?;
+            if had_store || had_state {
                 warn!("moved the former data to {}; delete it once the cluster is healthy", aside.display());
             }
+
             RedbStore::create(dir, identity, &[(GroupId::default(), membership)])?.close()
         })
     }
@@ -245,8 +270,10 @@ impl Disk for Directory {
         self.run(move |dir, held| {
             // Restoring locks the directory itself.
             drop(held.take());
+
             let alone = Membership::of_voters([identity.node]);
             RedbStore::restore(dir, identity, GroupId::default(), alone, &mut archive)?.close()?;
+
             *held = Some(RedbStore::lock_directory(dir)?);
             Ok(())
         })
