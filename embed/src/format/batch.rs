@@ -37,6 +37,8 @@ impl Builder {
         self.bytes.extend_from_slice(&[0; 4]);
         let start = self.bytes.len();
         write(&mut self.bytes);
+
+        // The length is known only now.
         match u32::try_from(self.bytes.len() - start) {
             Ok(length) => self.bytes[start - 4..start].copy_from_slice(&length.to_le_bytes()),
             Err(_) => self.overflowed = true,
@@ -45,7 +47,7 @@ impl Builder {
 
     /// Returns `None` if a part has 4 GiB or more.
     pub(crate) fn finish(self) -> Option<Bytes> {
-        (!self.overflowed).then(|| self.bytes.into())
+        if self.overflowed { None } else { Some(self.bytes.into()) }
     }
 }
 
@@ -57,10 +59,12 @@ pub(crate) const fn capacity(batch_bytes: usize, part_bytes: usize) -> usize {
 /// Splits a batch. Returns `None` if `bytes` is not a complete batch.
 pub(crate) fn split(bytes: &[u8]) -> Option<Vec<&[u8]>> {
     let mut rest = bytes.strip_prefix(&[BATCH])?;
+
     let mut parts = Vec::new();
     while !rest.is_empty() {
         let length = rest.try_get_u32_le().ok()?;
-        parts.push(rest.split_off(..length as usize)?);
+        let part = rest.split_off(..length as usize)?;
+        parts.push(part);
     }
     Some(parts)
 }

@@ -38,13 +38,10 @@ impl Chunks {
         accepts: impl FnOnce(&T) -> bool,
     ) -> Option<Self> {
         let (fingerprint, version) = codec::inspect(value, formats).ok()?;
-        let encode = || {
-            let mut chunks = Self::default();
-            stream(&mut chunks, |out| Ok(codec::write_as(version, value, out)?)).ok().map(|()| chunks)
-        };
+        let mut first = Self::encode(version, value)?;
 
-        let mut first = encode()?;
-        let kept = (first.len <= KEPT_BYTES).then(|| first.clone());
+        // Decoding consumes the pieces of `first`, and leaves its length and checksum.
+        let kept = if first.len <= KEPT_BYTES { Some(first.clone()) } else { None };
         let copy: T = codec::read(&mut BufReader::new(&mut first as &mut dyn Read)).ok()?;
 
         let is_identical =
@@ -54,14 +51,27 @@ impl Chunks {
         }
         drop(copy);
 
+        if kept.is_some() {
+            return kept;
+        }
+
         // A `Serialize` may give other bytes each time, and only the first ones were checked.
-        kept.or_else(|| {
-            encode().filter(|second| second.len == first.len && second.checksum == first.checksum)
-        })
+        let second = Self::encode(version, value)?;
+        let has_same_bytes = second.len == first.len && second.checksum == first.checksum;
+        has_same_bytes.then_some(second)
+    }
+
+    fn encode<T: Serialize>(version: u8, value: &T) -> Option<Self> {
+        let mut chunks = Self::default();
+        stream(&mut chunks, |out| Ok(codec::write_as(version, value, out)?)).ok()?;
+        Some(chunks)
     }
 
     pub(crate) fn write_to(self, out: &mut dyn Sink) -> Result<(), StateError> {
-        self.pieces.into_iter().try_for_each(|piece| out.put(&piece))
+        for piece in self.pieces {
+            out.put(&piece)?;
+        }
+        Ok(())
     }
 }
 

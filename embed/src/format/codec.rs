@@ -77,14 +77,16 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
 fn decode_tagged<T: DeserializeOwned>(mut input: &[u8]) -> Result<T, CodecError> {
     read_version(&mut input)?;
     let value = T::deserialize(&mut tagged::Reader::new(&mut input)).map_err(invalid)?;
-    expect_end(&mut input).map(|()| value)
+    expect_end(&mut input)?;
+    Ok(value)
 }
 
 /// Decodes from a slice, which unlike a reader needs no buffer for each string.
 fn decode_message_pack<T: DeserializeOwned>(body: &[u8]) -> Result<T, CodecError> {
     let mut deserializer = rmp_serde::Deserializer::from_read_ref(body).with_human_readable();
     let value = T::deserialize(&mut deserializer).map_err(invalid_message_pack)?;
-    // The deserializer does not tell its position, but only at the end does it fail to read a marker.
+
+    // The deserializer does not expose its position, but it fails to read a marker only at the end of the input.
     match bool::deserialize(&mut deserializer) {
         Err(DecodeError::InvalidMarkerRead(_)) => Ok(value),
         _ => Err(invalid(EXTRA_BYTES)),
@@ -113,11 +115,12 @@ pub(crate) fn encode_command<T: Serialize + DeserializeOwned>(
     formats: Formats,
 ) -> Result<Bytes, CodecError> {
     let mut bytes = Vec::with_capacity(COMMAND_CAPACITY);
-    // The first release decodes from a reader.
     let decode = |bytes: &[u8]| match formats {
+        // The first release decodes from a reader.
         Formats::First => read_tracked(bytes, &mut Track::new()),
         Formats::All => decode(bytes),
     };
+
     round_trip(command, formats, &mut bytes, decode)?;
     Ok(bytes.into())
 }
@@ -128,7 +131,8 @@ pub(crate) fn write_command<T: Serialize + DeserializeOwned>(
     out: &mut Vec<u8>,
 ) -> Result<(), CodecError> {
     out.clear();
-    round_trip(command, Formats::All, out, decode).map(drop)
+    round_trip(command, Formats::All, out, decode)?;
+    Ok(())
 }
 
 /// Appends the encoding of `value` to `out`, and checks that `decode` gives an equal value. It must take the same
@@ -141,12 +145,16 @@ pub(crate) fn round_trip<T: Serialize + DeserializeOwned>(
 ) -> Result<Decoded<T>, CodecError> {
     let (fingerprint, version) = inspect(value, formats)?;
     let start = out.len();
+
     let mut attempt = |version| {
         out.truncate(start);
         write_as(version, value, &mut *out)?;
+
         let bytes = &out[start..];
-        compare(value, fingerprint, decode(bytes).map_err(|error| locate::<T>(bytes, error))?)
+        let copy = decode(bytes).map_err(|error| locate::<T>(bytes, error))?;
+        compare(value, fingerprint, copy)
     };
+
     match attempt(version) {
         // A field with its own `deserialize_with` can expect `Some(None)` as MessagePack writes it.
         Err(error) if version == TAGGED => attempt(MESSAGE_PACK).or(Err(error)),
@@ -157,12 +165,20 @@ pub(crate) fn round_trip<T: Serialize + DeserializeOwned>(
 /// Checks that `copy` equals `value`, which has this fingerprint.
 fn compare<T: Serialize>(value: &T, fingerprint: Fingerprint, copy: T) -> Result<Decoded<T>, CodecError> {
     let is_reordered = Fingerprint::of(&copy).ok() != Some(fingerprint);
-    let has_same_items =
-        || Fingerprint::ignoring_order(value).ok() == Fingerprint::ignoring_order(&copy).ok();
-    if is_same_variant(value, &copy) && (!is_reordered || has_same_items()) {
-        return Ok(Decoded { copy, is_reordered });
+    if !is_same_variant(value, &copy) {
+        return Err(altered(value, &copy));
     }
-    Err(altered(value, &copy))
+
+    // The fingerprints may differ, but only because of the order of lists.
+    if is_reordered {
+        let has_same_items =
+            Fingerprint::ignoring_order(value).ok() == Fingerprint::ignoring_order(&copy).ok();
+        if !has_same_items {
+            return Err(altered(value, &copy));
+        }
+    }
+
+    Ok(Decoded { copy, is_reordered })
 }
 
 /// Returns the error for a `value` that was decoded as `copy`.
@@ -182,6 +198,7 @@ pub(crate) fn write_reply<T: Serialize + DeserializeOwned>(reply: &T, out: &mut 
         Err(CodecError::Encode(why) | CodecError::Decode(why)) => why,
         Err(error) => error.to_string(),
     };
+
     out.truncate(start);
     write_failure(&why, out);
 }
@@ -208,7 +225,9 @@ pub(crate) fn write_failed_step(index: u64, position: u32, out: &mut Vec<u8>) {
 /// Returns the index and the position, if `reply` is from [`write_failed_step`].
 pub(crate) fn failed_step_in(reply: &[u8]) -> Option<(u64, u32)> {
     let (index, position) = reply.strip_prefix(&[FAILED_STEP])?.split_first_chunk()?;
-    Some((u64::from_le_bytes(*index), u32::from_le_bytes(position.try_into().ok()?)))
+    let index = u64::from_le_bytes(*index);
+    let position = u32::from_le_bytes(position.try_into().ok()?);
+    Some((index, position))
 }
 
 /// Why tables have undone a command that is otherwise correct.
@@ -253,6 +272,7 @@ pub(crate) const fn was_not_stored(reply: &[u8]) -> bool {
 
 /// serde does not show which variant of an untagged enum it serializes, but the outermost one can be seen.
 pub(super) fn is_same_variant<T>(a: &T, b: &T) -> bool {
+    // A borrowed `Cow` is decoded as an owned one.
     discriminant(a) == discriminant(b) || type_path::<T>() == type_path::<Cow<'_, str>>()
 }
 
@@ -272,16 +292,21 @@ pub(crate) fn subject(path: &str) -> String {
 }
 
 pub(crate) fn write<T: Serialize>(value: &T, formats: Formats, out: impl Write) -> Result<(), CodecError> {
-    write_as(inspect(value, formats)?.1, value, out)
+    let (_, version) = inspect(value, formats)?;
+    write_as(version, value, out)
 }
 
 /// Returns the fingerprint of `value` and the version that it needs. Checks its depth, which MessagePack does not.
 pub(super) fn inspect<T: Serialize>(value: &T, formats: Formats) -> Result<(Fingerprint, u8), CodecError> {
     let fingerprint = Fingerprint::of(value).map_err(unencodable)?;
-    match (fingerprint.has_empty_some, formats) {
-        (false, _) => Ok((fingerprint, MESSAGE_PACK)),
-        (true, Formats::All) => Ok((fingerprint, TAGGED)),
-        (true, Formats::First) => Err(unencodable(
+    if !fingerprint.has_empty_some {
+        return Ok((fingerprint, MESSAGE_PACK));
+    }
+
+    // MessagePack would turn that `Some` into `None`.
+    match formats {
+        Formats::All => Ok((fingerprint, TAGGED)),
+        Formats::First => Err(unencodable(
             "it contains `Some(None)`, `Some(())` or an optional JSON `null`, which a member with an older \
              release of quorate cannot read; upgrade every member first",
         )),
@@ -290,11 +315,13 @@ pub(super) fn inspect<T: Serialize>(value: &T, formats: Formats) -> Result<(Fing
 
 pub(super) fn write_as<T: Serialize>(version: u8, value: &T, mut out: impl Write) -> Result<(), CodecError> {
     out.write_all(&[version]).map_err(unencodable)?;
+
     if version == TAGGED {
-        return tagged::write(value, &mut out).map_err(unencodable);
+        tagged::write(value, &mut out).map_err(unencodable)
+    } else {
+        let mut serializer = rmp_serde::Serializer::new(out).with_struct_map().with_human_readable();
+        value.serialize(&mut serializer).map_err(unencodable)
     }
-    let mut serializer = rmp_serde::Serializer::new(out).with_struct_map().with_human_readable();
-    value.serialize(&mut serializer).map_err(unencodable)
 }
 
 /// Returns whether `bytes` are exactly the encoding of `value`.
@@ -314,7 +341,8 @@ pub(crate) fn encodes_as<T: Serialize>(value: &T, bytes: &[u8]) -> bool {
 
     let mut expected = Expected(bytes);
     let version = bytes.first().copied().unwrap_or(MESSAGE_PACK);
-    write_as(version, value, &mut expected).is_ok() && expected.0.is_empty()
+    let is_prefix = write_as(version, value, &mut expected).is_ok();
+    is_prefix && expected.0.is_empty()
 }
 
 /// Returns the path of the field at which `bytes` fail to decode, or an empty one if that is the whole value.
@@ -329,24 +357,30 @@ pub(crate) fn path_of_error<T: DeserializeOwned>(bytes: &[u8]) -> String {
 ///
 /// Each type of input would compile the deserializers for `T` again, so every caller passes this one.
 pub(crate) fn read<T: DeserializeOwned>(input: &mut BufReader<&mut dyn Read>) -> Result<T, CodecError> {
-    let value = if read_version(input)? == TAGGED {
+    let version = read_version(input)?;
+    let value = if version == TAGGED {
         T::deserialize(&mut tagged::Reader::new(input)).map_err(invalid)?
     } else {
         let mut deserializer = rmp_serde::Deserializer::new(&mut *input).with_human_readable();
         T::deserialize(&mut deserializer).map_err(invalid_message_pack)?
     };
-    expect_end(input).map(|()| value)
+
+    expect_end(input)?;
+    Ok(value)
 }
 
 /// Like [`read`], but slower. After an error, `track` has the path of the field at fault.
 fn read_tracked<T: DeserializeOwned>(mut input: &[u8], track: &mut Track) -> Result<T, CodecError> {
-    let value = if read_version(&mut input)? == TAGGED {
+    let version = read_version(&mut input)?;
+    let value = if version == TAGGED {
         T::deserialize(Tracked::new(&mut tagged::Reader::new(&mut input), track)).map_err(invalid)?
     } else {
         let mut deserializer = rmp_serde::Deserializer::new(&mut input).with_human_readable();
         T::deserialize(Tracked::new(&mut deserializer, track)).map_err(invalid_message_pack)?
     };
-    expect_end(&mut input).map(|()| value)
+
+    expect_end(&mut input)?;
+    Ok(value)
 }
 
 fn read_version(input: &mut dyn Read) -> Result<u8, CodecError> {
@@ -389,6 +423,7 @@ fn unencodable(why: impl Display) -> CodecError {
     CodecError::Encode(printable(why))
 }
 
+/// Cuts a message to [`MESSAGE_CHARS`] and replaces its control characters.
 pub(crate) fn printable(message: impl Display) -> String {
     let replace = |c: char| if c.is_control() { '\u{fffd}' } else { c };
     message.to_string().chars().take(MESSAGE_CHARS).map(replace).collect()

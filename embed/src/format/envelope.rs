@@ -43,10 +43,13 @@ impl Envelope {
         let Some(([ENVELOPE, numbers @ ..], contents)) = payload.split_first_chunk::<BYTES>() else {
             return (None, payload);
         };
+
         let (numbers, _) = numbers.as_chunks();
         let [fence, wall, seed, reading, seen_term, estimate] =
             std::array::from_fn(|position| u64::from_le_bytes(numbers[position]));
-        (Some(Self { fence, wall, seed, stamp: Stamp { reading, seen_term, estimate } }), contents)
+
+        let stamp = Stamp { reading, seen_term, estimate };
+        (Some(Self { fence, wall, seed, stamp }), contents)
     }
 
     /// Returns the envelope followed by `contents`.
@@ -57,6 +60,7 @@ impl Envelope {
     /// Returns `prefix`, the envelope and `contents`.
     pub(crate) fn seal_after(self, prefix: &[u8], contents: &[u8]) -> Bytes {
         let Self { fence, wall, seed, stamp: Stamp { reading, seen_term, estimate } } = self;
+
         let mut out = Vec::with_capacity(prefix.len() + BYTES + contents.len());
         out.put_slice(prefix);
         out.put_u8(ENVELOPE);

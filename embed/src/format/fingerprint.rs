@@ -82,8 +82,10 @@ impl Hasher {
 
     #[inline]
     const fn add(&mut self, value: u64) {
-        let Frame { order, hash } = &mut self.current;
         self.last = value;
+
+        // Where the order must not count, the hashes are summed.
+        let Frame { order, hash } = &mut self.current;
         match *order {
             Order::Fixed => *hash = mix(*hash, value),
             Order::Any => *hash = hash.wrapping_add(mix(0, value)),
@@ -97,17 +99,20 @@ impl Hasher {
 
     #[inline]
     fn open(&mut self, group: Group) {
-        let (order, hash) = match group {
-            Group::Some => (Order::Fixed, 1),
-            Group::List => (self.lists, 2),
-            Group::Set => (Order::Any, 3),
-            Group::Map => (Order::Key, 4),
-            Group::Newtype(name) => (Order::Fixed, text(5, name)),
-            Group::Tuple(name) => (Order::Fixed, text(6, name)),
-            Group::Struct(name) => (Order::Fixed, text(7, name)),
-            Group::Variant { of, name } => (Order::Fixed, text(text(8, of), name)),
+        // Each kind of group has its own seed.
+        let frame = match group {
+            Group::Some => Frame { order: Order::Fixed, hash: 1 },
+            Group::List => Frame { order: self.lists, hash: 2 },
+            Group::Set => Frame { order: Order::Any, hash: 3 },
+            Group::Map => Frame { order: Order::Key, hash: 4 },
+            Group::Newtype(name) => Frame { order: Order::Fixed, hash: text(5, name) },
+            Group::Tuple(name) => Frame { order: Order::Fixed, hash: text(6, name) },
+            Group::Struct(name) => Frame { order: Order::Fixed, hash: text(7, name) },
+            Group::Variant { of, name } => Frame { order: Order::Fixed, hash: text(text(8, of), name) },
         };
-        self.outer.push(mem::replace(&mut self.current, Frame { order, hash }));
+
+        let outer = mem::replace(&mut self.current, frame);
+        self.outer.push(outer);
     }
 }
 
@@ -131,9 +136,12 @@ impl Visitor for Hasher {
     #[inline(always)]
     fn visit(&mut self, token: Token<'_>) -> Result<(), Error> {
         self.has_empty_some |= self.after_some && matches!(token, Token::Unit | Token::None);
+
+        // MessagePack writes nothing for a newtype, so `Some(Newtype(()))` is an empty `Some` too.
         if !matches!(token, Token::Open(Group::Newtype(_))) {
             self.after_some = matches!(token, Token::Open(Group::Some));
         }
+
         let hash = match token {
             Token::Open(group) => {
                 self.open(group);
@@ -141,7 +149,8 @@ impl Visitor for Hasher {
             }
             Token::Close => {
                 let outer = self.outer.pop().expect("the walker closes only open groups");
-                mem::replace(&mut self.current, outer).hash
+                let closed = mem::replace(&mut self.current, outer);
+                closed.hash
             }
             Token::Unit => 9,
             Token::None => 10,
@@ -156,6 +165,7 @@ impl Visitor for Hasher {
             Token::Unsigned { value, bits } => integer(bits, value),
             Token::Signed { value, bits } => integer(bits + 1, value.cast_unsigned()),
         };
+
         self.add(hash);
         Ok(())
     }
@@ -166,13 +176,25 @@ impl Visitor for Hasher {
 /// Each step down takes a pass over both values, so that neither has to be copied.
 pub(super) fn difference<T: Serialize>(a: &T, b: &T) -> String {
     let mut path = String::new();
-    let (mut in_a, mut in_b) = (vec![0], vec![0]);
-    while let Some((step, at_a, at_b)) = Parts::of(a, &in_a).first_difference(&Parts::of(b, &in_b)) {
-        path.push_str(&step);
-        in_a.push(at_a);
-        in_b.push(at_b);
+    let mut in_a = vec![0];
+    let mut in_b = vec![0];
+
+    while let Some(step) = Parts::of(a, &in_a).first_difference(&Parts::of(b, &in_b)) {
+        path.push_str(&step.name);
+        in_a.push(step.ours);
+        in_b.push(step.theirs);
     }
+
     path.trim_start_matches('.').to_owned()
+}
+
+/// A step from two groups down to a part in which they differ.
+struct Step {
+    /// What it adds to a path, such as `.price` or `[3]`.
+    name: String,
+    /// The part's position in each of the groups.
+    ours: usize,
+    theirs: usize,
 }
 
 /// Collects the parts of the group at one position in a value.
@@ -190,29 +212,43 @@ struct Parts<'a> {
 
 impl<'a> Parts<'a> {
     fn of<T: Serialize>(value: &T, target: &'a [usize]) -> Self {
-        let (hashes, keys) = (Vec::new(), Vec::new());
-        let mut parts = Self { target, position: vec![0], hasher: Hasher::new(), group: None, hashes, keys };
-        if walk(value, &mut parts as &mut dyn Visitor).is_err() {
+        let mut parts = Self {
+            target,
+            position: vec![0],
+            hasher: Hasher::new(),
+            group: None,
+            hashes: Vec::new(),
+            keys: Vec::new(),
+        };
+
+        let walked = walk(value, &mut parts as &mut dyn Visitor);
+        if walked.is_err() {
             parts.group = None;
         }
         parts
     }
 
-    /// Returns the name of a part that differs from its counterpart in `other`, and the positions of both.
-    fn first_difference(&self, other: &Self) -> Option<(String, usize, usize)> {
-        let group = self.group.filter(|_| self.group == other.group)?;
-        match group {
-            Group::Some | Group::Newtype(_) => Some((String::new(), 0, 0)),
-            Group::Variant { name, .. } => Some((format!(".{name}"), 0, 0)),
+    /// Returns the step to a part that differs from its counterpart in `other`.
+    fn first_difference(&self, other: &Self) -> Option<Step> {
+        if self.group != other.group {
+            return None;
+        }
+
+        match self.group? {
+            Group::Some | Group::Newtype(_) => Some(Step { name: String::new(), ours: 0, theirs: 0 }),
+            Group::Variant { name, .. } => Some(Step { name: format!(".{name}"), ours: 0, theirs: 0 }),
+            // Without an order, an element has no counterpart.
             Group::Set => None,
             Group::List | Group::Tuple(_) => {
                 let at = self.hashes.iter().zip(&other.hashes).position(|(a, b)| a != b)?;
-                Some((format!("[{at}]"), at, at))
+                Some(Step { name: format!("[{at}]"), ours: at, theirs: at })
             }
             Group::Map | Group::Struct(_) => {
                 let (key, name) =
                     self.entry_missing_from(other).or_else(|| other.entry_missing_from(self))?;
-                Some((format!(".{name}"), self.value_position(key), other.value_position(key)))
+                let ours = self.value_position(key);
+                let theirs = other.value_position(key);
+                Some(Step { name: format!(".{name}"), ours, theirs })
             }
         }
     }
@@ -221,6 +257,7 @@ impl<'a> Parts<'a> {
     fn entry_missing_from(&self, other: &Self) -> Option<(u64, &str)> {
         let mut theirs = other.hashes.as_chunks::<2>().0.to_vec();
         theirs.sort_unstable();
+
         let mut ours = self.hashes.as_chunks::<2>().0.iter().zip(&self.keys);
         let ([key, _], name) = ours.find(|(entry, _)| theirs.binary_search(entry).is_err())?;
         Some((*key, name))
@@ -228,13 +265,15 @@ impl<'a> Parts<'a> {
 
     /// Returns the position of the value of `key`, or one at which there is no part.
     fn value_position(&self, key: u64) -> usize {
-        self.hashes.iter().step_by(2).position(|hash| *hash == key).map_or(usize::MAX, |at| 2 * at + 1)
+        let entry = self.hashes.iter().step_by(2).position(|hash| *hash == key);
+        entry.map_or(usize::MAX, |entry| 2 * entry + 1)
     }
 }
 
 impl Visitor for Parts<'_> {
     fn visit(&mut self, token: Token<'_>) -> Result<(), Error> {
         self.hasher.visit(token)?;
+
         match token {
             Token::Open(group) => {
                 if self.position == self.target {
@@ -243,17 +282,23 @@ impl Visitor for Parts<'_> {
                 self.position.push(0);
                 return Ok(());
             }
-            Token::Close => drop(self.position.pop()),
+            Token::Close => {
+                self.position.pop();
+            }
             _ => {}
         }
+
         // The token has completed a value.
         let Some((count, parent)) = self.position.split_last_mut() else { return Ok(()) };
         if parent == self.target {
             self.hashes.push(self.hasher.last);
-            if matches!(self.group, Some(Group::Map | Group::Struct(_))) && count.is_multiple_of(2) {
+
+            let is_key = matches!(self.group, Some(Group::Map | Group::Struct(_))) && count.is_multiple_of(2);
+            if is_key {
                 self.keys.push(key_text(token));
             }
         }
+
         *count += 1;
         Ok(())
     }

@@ -18,8 +18,14 @@ pub(crate) fn of<T: Serialize>(value: &T) -> Option<u64> {
 /// Like [`of`], but a field that holds a variant counts as empty if `ignored` has its [`variant_in_field`].
 pub(super) fn without_variants<T: Serialize>(value: &T, ignored: &[u64]) -> Option<u64> {
     let splits = LISTS.get().is_some();
-    let digest = value.serialize(Hasher { depth: 0, splits, place: 0, ignored });
-    digest.map_err(|error| ERROR.set(Some(error.0))).ok().map(|digest| digest.hash)
+
+    match value.serialize(Hasher { depth: 0, splits, place: 0, ignored }) {
+        Ok(digest) => Some(digest.hash),
+        Err(error) => {
+            ERROR.set(Some(error.0));
+            None
+        }
+    }
 }
 
 /// Returns what a field with this name and this unit variant adds to the hash of its struct.
@@ -61,8 +67,10 @@ impl StateHash {
             }
         }
 
-        let _also_after_a_panic = Reset;
+        // A guard, so that a panic in `state_hash` does not change later hashes.
+        let _reset = Reset;
         LISTS.set(Some(Self::default()));
+
         let contents = state_hash()?;
         Some(Self { contents, ..LISTS.get()? })
     }
@@ -70,9 +78,13 @@ impl StateHash {
     /// Like [`StateHash::of`], but tells a default hash that has failed from one that is turned off.
     pub(crate) fn try_of(state_hash: impl FnOnce() -> Option<u64>) -> Result<Option<Self>, String> {
         ERROR.set(None);
-        match Self::of(state_hash) {
-            None => ERROR.take().map_or(Ok(None), Err),
-            hash => Ok(hash),
+        if let Some(hash) = Self::of(state_hash) {
+            return Ok(Some(hash));
+        }
+
+        match ERROR.take() {
+            Some(why) => Err(why),
+            None => Ok(None),
         }
     }
 
@@ -83,12 +95,17 @@ impl StateHash {
 
     /// Returns whether the states are equal, as far as both releases can tell.
     pub(crate) const fn matches(self, other: Self) -> bool {
-        self.contents == other.contents && (self.order == other.order || self.lists != other.lists)
+        // If the releases count different numbers of lists, their sums cannot be compared.
+        let is_order_comparable = self.lists == other.lists;
+        let order_differs = is_order_comparable && self.order != other.order;
+        self.contents == other.contents && !order_differs
     }
 
     fn add_list(hash: u64) {
-        let add = |sum: Self| Self { order: sum.order.wrapping_add(hash), lists: sum.lists + 1, ..sum };
-        LISTS.set(LISTS.get().map(add));
+        let Some(mut sum) = LISTS.get() else { return };
+        sum.order = sum.order.wrapping_add(hash);
+        sum.lists += 1;
+        LISTS.set(Some(sum));
     }
 }
 
@@ -137,6 +154,8 @@ pub(crate) const fn scramble(x: u64) -> u64 {
 pub(crate) fn mix_bytes(state: u64, bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<8>();
     let state = words.iter().fold(state, |state, word| mix(state, u64::from_le_bytes(*word)));
+
+    // The remaining bytes make one more little-endian word, padded with zeros.
     let last = rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
     if rest.is_empty() { state } else { mix(state, last) }
 }
@@ -179,25 +198,38 @@ struct Compound<'a> {
 
 impl Compound<'_> {
     fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        value.serialize(self.hasher).map(|value| self.add(value))
+        let digest = value.serialize(self.hasher)?;
+        self.add(digest);
+        Ok(())
     }
 
     fn add(&mut self, value: Digest) {
         let Digest { kind, hash, empty } = &mut self.digest;
         *hash = match kind {
+            // A sum does not depend on the order.
             Kind::Set => hash.wrapping_add(mix(0, value.hash)),
             _ => mix(*hash, value.hash),
         };
+
+        // A tuple is empty if all its parts are. A collection is empty only without elements.
         *empty &= *kind == Kind::Tuple && value.empty;
     }
 
     fn entry<T: Serialize + ?Sized>(&mut self, key: u64, value: &T) -> Result<(), Error> {
-        let value = value.serialize(Hasher { place: mix(self.hasher.place, key), ..self.hasher })?;
-        let term = mix(key, value.hash);
-        if !(self.digest.kind == Kind::Struct && (value.empty || self.hasher.ignored.contains(&term))) {
-            self.digest.hash = self.digest.hash.wrapping_add(term);
-            self.digest.empty = false;
+        let place = mix(self.hasher.place, key);
+        let value = value.serialize(Hasher { place, ..self.hasher })?;
+        let entry_hash = mix(key, value.hash);
+
+        // An empty field is left out, so that a release that adds one agrees with the release before it.
+        if self.digest.kind == Kind::Struct {
+            let counts_as_empty = value.empty || self.hasher.ignored.contains(&entry_hash);
+            if counts_as_empty {
+                return Ok(());
+            }
         }
+
+        self.digest.hash = self.digest.hash.wrapping_add(entry_hash);
+        self.digest.empty = false;
         Ok(())
     }
 
@@ -265,7 +297,8 @@ impl<'a> Serializer for Hasher<'a> {
     }
 
     fn serialize_i128(self, value: i128) -> Result<Digest, Error> {
-        Ok(Digest::integer(if value < 0 { Kind::Negative } else { Kind::Unsigned }, value.unsigned_abs()))
+        let kind = if value < 0 { Kind::Negative } else { Kind::Unsigned };
+        Ok(Digest::integer(kind, value.unsigned_abs()))
     }
 
     fn serialize_f64(self, value: f64) -> Result<Digest, Error> {
@@ -329,15 +362,16 @@ impl<'a> Serializer for Hasher<'a> {
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<Digest, Error> {
         let is_list = is_ordered::<I>();
-        let mut compound =
-            self.compound(if is_list && !self.splits { Kind::List } else { Kind::Set }, None)?;
+        // A split hash takes the contents of a list as a set, and keeps their order apart.
+        let kind = if is_list && !self.splits { Kind::List } else { Kind::Set };
+        let mut compound = self.compound(kind, None)?;
 
         let mut order = self.place;
         let mut len = 0_u64;
         for item in items {
-            let hash = item.serialize(compound.hasher)?;
-            compound.add(hash);
-            order = mix(order, hash.hash);
+            let digest = item.serialize(compound.hasher)?;
+            compound.add(digest);
+            order = mix(order, digest.hash);
             len += 1;
         }
 
@@ -371,7 +405,8 @@ impl<'a> Serializer for Hasher<'a> {
 
     fn serialize_map(self, len: Option<usize>) -> Result<Compound<'a>, Error> {
         // serde presents a struct with a flattened field as a map of unknown length.
-        self.compound(if len.is_some() { Kind::Map } else { Kind::Struct }, None)
+        let kind = if len.is_some() { Kind::Map } else { Kind::Struct };
+        self.compound(kind, None)
     }
 
     fn serialize_struct(self, _: &'static str, _: usize) -> Result<Compound<'a>, Error> {

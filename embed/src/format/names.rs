@@ -64,7 +64,9 @@ impl Names {
         let mut search =
             Search { find_fork, route: Vec::new(), outer: Vec::new(), routes: 0, variants: Vec::new() };
         search.explore("");
-        Self { application: Application { commands, fields: owned(fields) }, variants: search.variants }
+
+        let application = Application { commands, fields: owned(fields) };
+        Self { application, variants: search.variants }
     }
 
     /// Returns the paths of all variants.
@@ -75,9 +77,9 @@ impl Names {
     /// Returns the variants that a release with these [paths](Names::paths) cannot decode.
     pub(crate) fn unknown_to(&self, paths: &[String]) -> Vec<Variant> {
         let known: BTreeSet<&str> = paths.iter().map(String::as_str).collect();
-        // A release that shows no enum at a path may decode it in some other way.
         let enums: BTreeSet<&str> = known.iter().filter_map(|path| Some(path.rsplit_once('/')?.0)).collect();
 
+        // A release that shows no enum at a path may decode it in some other way.
         let is_unknown =
             |variant: &&Variant| enums.contains(&*variant.parent) && !known.contains(&*variant.path());
         self.variants.iter().filter(is_unknown).map(|variant| self.with_namesakes(variant)).collect()
@@ -99,11 +101,14 @@ impl Application {
         let are_disjoint = |ours: &[String], theirs: &[String]| {
             !ours.is_empty() && !theirs.is_empty() && ours.iter().all(|name| !theirs.contains(name))
         };
+        if are_disjoint(&self.commands, &recorded.commands) {
+            return true;
+        }
+
+        // A release that still has every recorded command is the same application, even if no field is left.
         let knows_all_commands = !recorded.commands.is_empty()
             && recorded.commands.iter().all(|name| self.commands.contains(name));
-
-        are_disjoint(&self.commands, &recorded.commands)
-            || (are_disjoint(&self.fields, &recorded.fields) && !knows_all_commands)
+        are_disjoint(&self.fields, &recorded.fields) && !knows_all_commands
     }
 }
 
@@ -132,6 +137,7 @@ pub(crate) fn leading_variants<T: Serialize>(value: &T) -> Option<String> {
                     self.0.push(name);
                 }
                 Token::Open(Group::Some | Group::Newtype(_)) => {}
+                // Only an error can end the walk early.
                 _ => return Err(walk::Error(String::new())),
             }
             Ok(())
@@ -140,7 +146,9 @@ pub(crate) fn leading_variants<T: Serialize>(value: &T) -> Option<String> {
 
     let mut leading = Leading(Vec::new());
     let _stopped = walk::walk(value, &mut leading as &mut dyn Visitor);
-    (!leading.0.is_empty()).then(|| leading.0.join("::"))
+
+    let Leading(variants) = leading;
+    if variants.is_empty() { None } else { Some(variants.join("::")) }
 }
 
 impl std::fmt::Display for Variant {
@@ -170,7 +178,9 @@ impl Visitor for Finder<'_> {
         match token {
             Token::Open(Group::Variant { name, .. }) => self.open.push(Some(name)),
             Token::Open(_) => self.open.push(None),
-            Token::Close => drop(self.open.pop()),
+            Token::Close => {
+                self.open.pop();
+            }
             _ => {}
         }
         Ok(())
@@ -190,21 +200,16 @@ struct Search {
 impl Search {
     fn explore(&mut self, path: &str) {
         self.routes += 1;
+
+        // The application's code sees values that it may not expect, so it may panic.
         let Self { find_fork, route, .. } = &*self;
-        // The application's code sees values that it may not expect.
         let Ok(Some(fork)) = catch_unwind(|| find_fork(route)) else { return };
 
         let choices: Vec<String> = match fork {
+            // The type contains itself, and is already being explored.
             Fork::Enum { .. } | Fork::Struct { .. } if self.outer.contains(&fork) => return,
-            Fork::Enum { name: of, variants } => {
-                let within = self.enclosing_variants();
-                self.variants.extend(variants.iter().map(|name| Variant {
-                    parent: path.to_owned(),
-                    of,
-                    name,
-                    within: within.clone(),
-                    namesakes: Vec::new(),
-                }));
+            Fork::Enum { name, variants } => {
+                self.record_variants(path, name, variants);
                 variants.iter().map(ToString::to_string).collect()
             }
             Fork::Struct { fields, .. } => fields.iter().map(ToString::to_string).collect(),
@@ -220,6 +225,20 @@ impl Search {
             }
         }
         self.outer.pop();
+    }
+
+    /// Records the variants of the enum `of`, which is at `path`.
+    fn record_variants(&mut self, path: &str, of: &'static str, names: &[&'static str]) {
+        let within = self.enclosing_variants();
+        for name in names {
+            self.variants.push(Variant {
+                parent: path.to_owned(),
+                of,
+                name,
+                within: within.clone(),
+                namesakes: Vec::new(),
+            });
+        }
     }
 
     fn enclosing_variants(&self) -> Vec<&'static str> {

@@ -32,8 +32,10 @@ impl Value {
     /// Returns the text, if it could be the name of a field or a variant.
     fn as_name(&self) -> Option<&str> {
         let Self::Text(text) = self else { return None };
-        let is_name = text.starts_with(|first: char| first.is_ascii_alphabetic())
-            && text.chars().all(|next| next.is_ascii_alphanumeric() || next == '_');
+
+        let is_word_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
+        let starts_with_letter = text.starts_with(|c: char| c.is_ascii_alphabetic());
+        let is_name = starts_with_letter && text.chars().all(is_word_char);
         is_name.then_some(text)
     }
 }

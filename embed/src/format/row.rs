@@ -18,10 +18,11 @@ use super::{
     walk::{Error, Group, Token, Visitor, walk},
 };
 
-/// The fewest and the most decodings that show whether an order is arbitrary, and their total size in between. Two
-/// copies of a map with two entries have the same order half of the time.
-const DECODINGS: (usize, usize) = (4, 48);
+/// To find out whether an order is arbitrary, a value is decoded repeatedly, for about this many bytes in total. Two
+/// decodings are too few: two copies of a map with two entries have the same order half of the time.
 const DECODED_BYTES: usize = 16 << 20;
+const MIN_DECODINGS: usize = 4;
+const MAX_DECODINGS: usize = 48;
 
 /// A type with many optional lists has many shapes.
 const MAX_SHAPES: usize = 4096;
@@ -42,17 +43,23 @@ impl RowHasher {
         ignores_defaults: bool,
     ) -> u64 {
         let mut survey = Survey::default();
-        let _encoding_has_checked_that = walk(value, &mut survey);
+        let _checked_when_encoded = walk(value, &mut survey);
 
-        let defaults = survey
-            .variants
-            .iter()
-            .filter(|(field, variant)| ignores_defaults && is_default(value, encoded, field, variant));
-        let ignored: SmallVec<[u64; 4]> =
-            defaults.map(|(field, variant)| hash::variant_in_field(field, variant)).collect();
+        let mut ignored = SmallVec::<[u64; 4]>::new();
+        for VariantField { field, variant } in &survey.variants {
+            if ignores_defaults && is_default(value, encoded, field, variant) {
+                ignored.push(hash::variant_in_field(field, variant));
+            }
+        }
+
+        let has_arbitrary_order = match survey.shape(type_name::<V>()) {
+            Some(shape) => self.has_arbitrary_order::<V>(shape, encoded),
+            None => false,
+        };
+
         let hash = || hash::without_variants(value, &ignored);
-
-        if survey.shape(type_name::<V>()).is_some_and(|shape| self.has_arbitrary_order::<V>(shape, encoded)) {
+        if has_arbitrary_order {
+            // The contents of a state hash leave out the order of lists.
             StateHash::of(hash).unwrap_or_default().contents
         } else {
             hash().unwrap_or_default()
@@ -65,8 +72,9 @@ impl RowHasher {
         }
 
         *self.is_arbitrary.entry(shape).or_insert_with(|| {
-            let decodings = (DECODED_BYTES / encoded.len().max(1)).clamp(DECODINGS.0, DECODINGS.1);
+            let decodings = (DECODED_BYTES / encoded.len().max(1)).clamp(MIN_DECODINGS, MAX_DECODINGS);
             let fingerprint = || Fingerprint::of(&codec::decode::<V>(encoded).ok()?).ok();
+
             let first = fingerprint();
             (1..decodings).any(|_| fingerprint() != first)
         })
@@ -84,22 +92,25 @@ fn is_default<V: Serialize + DeserializeOwned>(
     let field = encode(field);
     let pair = [field.clone(), encode(variant)].concat();
 
-    // Under another name, a field is as good as absent.
+    // Overwrite the last byte of the field's name, so that the decoder finds the field missing.
     let mut renamed = encoded.to_vec();
-    for (at, _) in encoded.windows(pair.len()).enumerate().filter(|(_, bytes)| *bytes == pair) {
-        renamed[at + field.len() - 1] = 0;
+    for (at, window) in encoded.windows(pair.len()).enumerate() {
+        if window == pair {
+            renamed[at + field.len() - 1] = 0;
+        }
+    }
+    if renamed == encoded {
+        return false;
     }
 
-    let is_equal =
-        |copy: V| Fingerprint::ignoring_order(&copy).ok() == Fingerprint::ignoring_order(value).ok();
-    renamed != encoded && codec::decode(&renamed).is_ok_and(is_equal)
+    let Ok(copy) = codec::decode::<V>(&renamed) else { return false };
+    Fingerprint::ignoring_order(&copy).ok() == Fingerprint::ignoring_order(value).ok()
 }
 
 /// Finds the parts of a value that need a closer look.
 #[derive(Default)]
 struct Survey {
-    /// The names of the fields that hold a unit variant, each with that variant.
-    variants: SmallVec<[(String, &'static str); 4]>,
+    variants: SmallVec<[VariantField; 4]>,
     /// The paths of the lists that have several elements.
     lists: SmallVec<[u64; 4]>,
     open: SmallVec<[Frame; 8]>,
@@ -107,6 +118,13 @@ struct Survey {
     field: SmallVec<[u8; 32]>,
     /// The next map is a struct with flattened fields.
     is_flattened: bool,
+}
+
+/// A field that holds a unit variant.
+#[derive(PartialEq)]
+struct VariantField {
+    field: String,
+    variant: &'static str,
 }
 
 struct Frame {
@@ -149,28 +167,36 @@ impl Visitor for Survey {
 
     #[inline]
     fn visit(&mut self, token: Token<'_>) -> Result<(), Error> {
-        let parts_of_struct =
-            self.open.last().filter(|it| matches!(it.group, Group::Struct(_))).map(|it| it.parts);
+        let parts_of_struct = match self.open.last() {
+            Some(Frame { group: Group::Struct(_), parts, .. }) => Some(*parts),
+            _ => None,
+        };
+
         match token {
             Token::Open(group) => {
-                let group = if mem::take(&mut self.is_flattened) { Group::Struct("") } else { group };
+                let is_flattened = mem::take(&mut self.is_flattened);
+                let group = if is_flattened { Group::Struct("") } else { group };
                 self.open.push(Frame { group, path: self.path(), parts: 0 });
                 return Ok(());
             }
             Token::Close => {
-                if let Some(Frame { group: Group::List, path, parts: 2.. }) = self.open.pop()
+                let closed = self.open.pop();
+                if let Some(Frame { group: Group::List, path, parts: 2.. }) = closed
                     && !self.lists.contains(&path)
                 {
                     self.lists.push(path);
                 }
             }
+            // In a struct, names and values alternate, so this is the name of a field.
             Token::Str(name) if parts_of_struct.is_some_and(|parts| parts.is_multiple_of(2)) => {
                 self.field = name.as_bytes().into();
                 self.add_name(name);
             }
             Token::UnitVariant { name, .. } if parts_of_struct.is_some() => {
                 self.add_name(name);
-                let found = (String::from_utf8_lossy(&self.field).into_owned(), name);
+
+                let field = String::from_utf8_lossy(&self.field).into_owned();
+                let found = VariantField { field, variant: name };
                 if !self.variants.contains(&found) {
                     self.variants.push(found);
                 }

@@ -14,9 +14,12 @@ pub(crate) fn stream(
 ) -> Result<(), StateError> {
     let mut stream = Stream::new(out);
     let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, &mut stream);
+
     let written = write(&mut buffered);
     let flushed = buffered.flush();
     drop(buffered);
+
+    // The sink's own error comes first, because it is the cause of the others.
     stream.finish()?;
     written?;
     Ok(flushed?)
@@ -35,13 +38,17 @@ impl<T> Stream<T> {
     }
 
     fn call(&mut self, call: impl FnOnce(&mut T) -> Result<usize, StateError>) -> io::Result<usize> {
-        if self.error.is_none() {
-            match call(&mut self.inner) {
-                Ok(len) => return Ok(len),
-                Err(error) => self.error = Some(error),
+        if self.error.is_some() {
+            return Err(io::ErrorKind::Other.into());
+        }
+
+        match call(&mut self.inner) {
+            Ok(len) => Ok(len),
+            Err(error) => {
+                self.error = Some(error);
+                Err(io::ErrorKind::Other.into())
             }
         }
-        Err(io::ErrorKind::Other.into())
     }
 
     pub(crate) fn finish(self) -> Result<(), StateError> {

@@ -46,7 +46,8 @@ const MAP: u8 = 12;
 const END: u8 = 13;
 
 pub(super) fn write<T: Serialize>(value: &T, out: &mut dyn Write) -> Result<(), walk::Error> {
-    walk::walk(value, &mut Writer { out, ends: Vec::new(), somes: 0 } as &mut dyn Visitor)
+    let mut writer = Writer { out, ends: Vec::new(), somes: 0 };
+    walk::walk(value, &mut writer as &mut dyn Visitor)
 }
 
 struct Writer<'a> {
@@ -64,27 +65,40 @@ impl Visitor for Writer<'_> {
 }
 
 impl Writer<'_> {
-    fn token(&mut self, token: Token<'_>) -> io::Result<()> {
+    /// Counts the `Some`s around a value, and writes them only if it is `()`, a unit struct or `None`.
+    fn pending_somes(&mut self, token: Token<'_>) -> io::Result<()> {
         match token {
             Token::Open(Group::Some) => self.somes += 1,
             Token::Open(Group::Newtype(_)) => {}
             Token::Unit | Token::UnitStruct(_) | Token::None => {
-                (0..mem::take(&mut self.somes)).try_for_each(|_| self.tagged(SOME, &[]))?;
+                let somes = mem::take(&mut self.somes);
+                for _ in 0..somes {
+                    self.tagged(SOME, &[])?;
+                }
             }
             _ => self.somes = 0,
         }
+        Ok(())
+    }
+
+    fn token(&mut self, token: Token<'_>) -> io::Result<()> {
+        self.pending_somes(token)?;
+
         match token {
             Token::Unit | Token::UnitStruct(_) => self.tagged(UNIT, &[]),
             Token::None => self.tagged(NONE, &[]),
             Token::Bool(value) => self.tagged(if value { TRUE } else { FALSE }, &[]),
+
             Token::Unsigned { value, .. } => self.number(UNSIGNED, value),
             Token::Signed { value, .. } if value < 0 => self.number(NEGATIVE, (!value).cast_unsigned()),
             Token::Signed { value, .. } => self.number(UNSIGNED, value.cast_unsigned()),
             Token::F32(value) => self.tagged(F32, &value.to_le_bytes()),
             Token::F64(value) => self.tagged(F64, &value.to_le_bytes()),
+
             Token::Char(value) => self.bytes(STR, value.encode_utf8(&mut [0; 4]).as_bytes()),
             Token::Str(name) | Token::UnitVariant { name, .. } => self.bytes(STR, name.as_bytes()),
             Token::Bytes(value) => self.bytes(BYTES, value),
+
             Token::Open(Group::Some | Group::Newtype(_)) => self.open(&[], &[]),
             Token::Open(Group::List | Group::Set | Group::Tuple(_)) => self.open(&[LIST], &[END]),
             Token::Open(Group::Map | Group::Struct(_)) => self.open(&[MAP], &[END]),
@@ -92,7 +106,10 @@ impl Writer<'_> {
                 self.open(&[MAP], &[END])?;
                 self.bytes(STR, name.as_bytes())
             }
-            Token::Close => self.out.write_all(self.ends.pop().unwrap_or_default()),
+            Token::Close => {
+                let end = self.ends.pop().unwrap_or_default();
+                self.out.write_all(end)
+            }
         }
     }
 
@@ -108,6 +125,8 @@ impl Writer<'_> {
 
     fn number(&mut self, tag: u8, mut number: u128) -> io::Result<()> {
         self.out.write_all(&[tag])?;
+
+        // LEB128: seven bits per byte, lowest first. The high bit says that more follow.
         while number >= 0x80 {
             self.out.write_all(&[number as u8 | 0x80])?;
             number >>= 7;
@@ -141,12 +160,18 @@ impl<'a> Reader<'a> {
     }
 
     fn tag(&mut self) -> Result<u8, Error> {
-        self.peeked.take().map_or_else(|| self.array().map(|[tag]| tag), Ok)
+        if let Some(tag) = self.peeked.take() {
+            return Ok(tag);
+        }
+
+        let [tag] = self.array()?;
+        Ok(tag)
     }
 
     fn peek(&mut self) -> Result<u8, Error> {
         let tag = self.tag()?;
-        Ok(*self.peeked.insert(tag))
+        self.peeked = Some(tag);
+        Ok(tag)
     }
 
     fn number(&mut self) -> Result<u128, Error> {
@@ -164,6 +189,7 @@ impl<'a> Reader<'a> {
     /// Allocates as the bytes arrive, so that a damaged length cannot exhaust memory.
     fn bytes(&mut self) -> Result<Vec<u8>, Error> {
         let length = u64::try_from(self.number()?).map_err(|_| truncated())?;
+
         let mut bytes = Vec::with_capacity(length.min(1 << 16) as usize);
         self.input.take(length).read_to_end(&mut bytes).map_err(|_| truncated())?;
         if bytes.len() as u64 == length { Ok(bytes) } else { Err(truncated()) }
@@ -178,6 +204,7 @@ impl<'a> Reader<'a> {
         if self.depth > MAX_DEPTH {
             return Err(Error::custom(walk::Error::too_deep()));
         }
+
         let value = read(self)?;
         self.depth -= 1;
         Ok(value)
@@ -186,7 +213,8 @@ impl<'a> Reader<'a> {
     /// Reads the contents of a list or map, and its end.
     fn delimited<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T, Error>) -> Result<T, Error> {
         let value = self.nested(read)?;
-        if self.tag()? == END { Ok(value) } else { Err(Error::custom("it has too many elements")) }
+        let tag = self.tag()?;
+        if tag == END { Ok(value) } else { Err(Error::custom("it has too many elements")) }
     }
 
     /// Reads the value that follows `tag` and contains no other. Kept apart, so that recursion uses little stack.
@@ -237,6 +265,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'_> {
     fn deserialize_option<V: de::Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.peek()? {
             NONE | SOME => self.deserialize_any(visitor),
+            // Any other `Some` is written as its content.
             _ => self.nested(|reader| visitor.visit_some(reader)),
         }
     }

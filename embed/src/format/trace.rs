@@ -151,7 +151,7 @@ impl Tracer<'_> {
         }
     }
 
-    /// Only a filler needs a value without parts.
+    /// Gives a filler a value without parts. On a route, such a value ends the attempt, because no fork can follow.
     fn fill<T>(self, value: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
         if self.route.is_none() { value() } else { Err(stop()) }
     }
@@ -204,12 +204,17 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_seq(Parts { left: self.route.iter().len(), key: None, last: self.nested()? })
+        // A route leads through one element. A filler is empty.
+        let left = usize::from(self.route.is_some());
+        visitor.visit_seq(Parts { left, key: None, last: self.nested()? })
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
         let (choice, last) = self.choose(Fork::Tuple(len))?;
-        visitor.visit_seq(Parts { left: choice.map_or(len, |at| at + 1), key: None, last })
+
+        // A route ends the tuple at the chosen element. A filler needs all of them.
+        let left = choice.map_or(len, |at| at + 1);
+        visitor.visit_seq(Parts { left, key: None, last })
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -223,7 +228,10 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let (choice, last) = self.choose(Fork::Tuple(2))?;
-        visitor.visit_map(Parts { left: choice.map_or(0, |at| at + 1), key: None, last })
+
+        // A route leads into the key or the value of one entry. A filler is empty.
+        let left = choice.map_or(0, |at| at + 1);
+        visitor.visit_map(Parts { left, key: None, last })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -232,9 +240,12 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        match self.choose(Fork::Struct { name, fields })? {
-            (None, last) => visitor.visit_seq(Parts { left: fields.len(), key: None, last }),
-            (Some(at), last) => visitor.visit_map(Parts { left: 1, key: fields.get(at).copied(), last }),
+        let (choice, last) = self.choose(Fork::Struct { name, fields })?;
+
+        match choice {
+            // A filler needs all of its fields.
+            None => visitor.visit_seq(Parts { left: fields.len(), key: None, last }),
+            Some(at) => visitor.visit_map(Parts { left: 1, key: fields.get(at).copied(), last }),
         }
     }
 
@@ -245,7 +256,10 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
         visitor: V,
     ) -> Result<V::Value, Error> {
         let (choice, last) = self.choose(Fork::Enum { name, variants })?;
-        visitor.visit_enum(Parts { left: 1, key: variants.get(choice.unwrap_or(0)).copied(), last })
+
+        // A filler takes the first variant.
+        let key = variants.get(choice.unwrap_or(0)).copied();
+        visitor.visit_enum(Parts { left: 1, key, last })
     }
 }
 
@@ -265,7 +279,9 @@ impl Parts<'_> {
 
         let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
         self.left = left;
-        let route = self.last.route.filter(|_| left == 0);
+
+        let is_last = left == 0;
+        let route = if is_last { self.last.route } else { None };
         seed.deserialize(Tracer { route, ..self.last }).map(Some)
     }
 }
@@ -295,7 +311,8 @@ impl<'de, 'a> EnumAccess<'de> for Parts<'a> {
     type Variant = Tracer<'a>;
 
     fn variant_seed<T: DeserializeSeed<'de>>(mut self, seed: T) -> Result<(T::Value, Tracer<'a>), Error> {
-        Ok((self.next(seed)?.ok_or_else(stop)?, self.last))
+        let variant = self.next(seed)?.ok_or_else(stop)?;
+        Ok((variant, self.last))
     }
 }
 

@@ -20,36 +20,52 @@ pub(crate) fn has_lost_values(stored: &[u8], again: &[u8]) -> bool {
 
 /// Returns the path of a leaf of `stored` that `again` lacks, or has with another value.
 pub(crate) fn lost_value(stored: &[u8], again: &[u8]) -> Option<String> {
-    let (unmatched, mut spare) = match_in_place(stored, again);
-    unmatched.into_iter().find(|leaf| !take(spare.get_mut(&leaf.hash))).map(|leaf| leaf.path)
+    let Unmatched { leaves, mut spare } = match_in_place(stored, again);
+
+    for leaf in leaves {
+        match spare.get_mut(&leaf.hash) {
+            // The value has only moved.
+            Some(count) if *count > 0 => *count -= 1,
+            _ => return Some(leaf.path),
+        }
+    }
+    None
 }
 
 /// Like [`lost_value`], but a leaf that has moved to another field counts too.
 pub(crate) fn moved_value(stored: &[u8], again: &[u8]) -> Option<String> {
-    match_in_place(stored, again).0.into_iter().next().map(|leaf| leaf.path)
+    let unmatched = match_in_place(stored, again);
+    unmatched.leaves.into_iter().next().map(|leaf| leaf.path)
+}
+
+/// What [`match_in_place`] could not pair.
+struct Unmatched {
+    /// The remaining leaves of `stored`.
+    leaves: Vec<Leaf>,
+    /// For each hash, the number of remaining leaves of `again`.
+    spare: BTreeMap<u64, usize>,
 }
 
 /// Pairs the leaves that have stayed in their places, so that none of them stands in for an equal one that was lost.
-/// Returns the other leaves of `stored`, and how often each other value occurs in `again`.
-fn match_in_place(stored: &[u8], again: &[u8]) -> (Vec<Leaf>, BTreeMap<u64, usize>) {
+fn match_in_place(stored: &[u8], again: &[u8]) -> Unmatched {
     let mut counts = BTreeMap::<_, usize>::new();
     for leaf in leaves(again) {
         *counts.entry((leaf.hash, leaf.path)).or_default() += 1;
     }
 
-    let mut unmatched = leaves(stored);
-    unmatched.retain(|leaf| !take(counts.get_mut(&(leaf.hash, leaf.path.clone()))));
+    let mut unmatched = Vec::new();
+    for leaf in leaves(stored) {
+        match counts.get_mut(&(leaf.hash, leaf.path.clone())) {
+            Some(count) if *count > 0 => *count -= 1,
+            _ => unmatched.push(leaf),
+        }
+    }
 
     let mut spare = BTreeMap::<_, usize>::new();
     for ((hash, _), count) in counts {
         *spare.entry(hash).or_default() += count;
     }
-    (unmatched, spare)
-}
-
-/// Lowers a count by one, unless it is zero.
-fn take(count: Option<&mut usize>) -> bool {
-    count.filter(|count| **count > 0).map(|count| *count -= 1).is_some()
+    Unmatched { leaves: unmatched, spare }
 }
 
 struct Leaf {
@@ -70,12 +86,17 @@ impl Leaves {
         Self(vec![Leaf { path: String::new(), hash: mix_bytes(bytes.len() as u64, bytes), is_empty }])
     }
 
-    /// A number that changes its type keeps its value.
+    fn empty_collection() -> Self {
+        Self::one(&[], true)
+    }
+
+    /// Hashes a number as text, so that it stays the same leaf if its type changes.
     fn number(value: impl fmt::Display) -> Self {
         let text = value.to_string();
         Self::one(text.as_bytes(), text == "0" || text == "-0")
     }
 
+    /// Adds the leaves of a part, with `step` in front of their paths.
     fn add(&mut self, step: &str, Self(part): Self) {
         let under_step = |leaf: Leaf| {
             let dot = if leaf.path.is_empty() || leaf.path.starts_with('[') { "" } else { "." };
@@ -139,7 +160,8 @@ impl<'de> Visitor<'de> for Leaves {
             self.add(&format!("[{position}]"), element);
             position += 1;
         }
-        Ok(if position == 0 { Self::one(&[], true) } else { self })
+
+        Ok(if position == 0 { Self::empty_collection() } else { self })
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<Self, A::Error> {
@@ -148,7 +170,8 @@ impl<'de> Visitor<'de> for Leaves {
             self.add(&name, value);
             is_empty = false;
         }
-        Ok(if is_empty { Self::one(&[], true) } else { self })
+
+        Ok(if is_empty { Self::empty_collection() } else { self })
     }
 }
 

@@ -115,7 +115,8 @@ impl<V: Visitor + ?Sized> Walker<'_, V> {
     }
 
     fn wrap<T: Serialize + ?Sized>(&mut self, group: Group, value: &T) -> Result<(), Error> {
-        value.serialize(self.open(group)?)?;
+        self.open(group)?;
+        value.serialize(&mut *self)?;
         self.close()
     }
 }
@@ -186,7 +187,9 @@ impl<V: Visitor + ?Sized> Serializer for &mut Walker<'_, V> {
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<(), Error> {
-        self.open(if is_ordered::<I>() { Group::List } else { Group::Set })?;
+        let group = if is_ordered::<I>() { Group::List } else { Group::Set };
+        self.open(group)?;
+
         for item in items {
             item.serialize(&mut *self)?;
         }
@@ -194,6 +197,7 @@ impl<V: Visitor + ?Sized> Serializer for &mut Walker<'_, V> {
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Self, Error> {
+        // Unlike `collect_seq`, this does not reveal the collection's type, so its order cannot count.
         self.open(Group::Set)
     }
 
@@ -212,7 +216,8 @@ impl<V: Visitor + ?Sized> Serializer for &mut Walker<'_, V> {
         name: &'static str,
         _: usize,
     ) -> Result<Self, Error> {
-        self.open(Group::Variant { of, name })?.open(Group::Tuple(""))
+        self.open(Group::Variant { of, name })?;
+        self.open(Group::Tuple(""))
     }
 
     fn serialize_map(self, len: Option<usize>) -> Result<Self, Error> {
@@ -233,7 +238,8 @@ impl<V: Visitor + ?Sized> Serializer for &mut Walker<'_, V> {
         name: &'static str,
         _: usize,
     ) -> Result<Self, Error> {
-        self.open(Group::Variant { of, name })?.open(Group::Struct(""))
+        self.open(Group::Variant { of, name })?;
+        self.open(Group::Struct(""))
     }
 }
 

@@ -11,12 +11,13 @@ use super::walk::{Error, Group, Token, Visitor, walk};
 
 /// Returns about how many bytes `value` needs, without the fields that are empty or hold a unit variant.
 pub(crate) fn of<T: Serialize>(value: &T) -> Option<u64> {
-    let mut scale = Scale::default();
-    walk(value, &mut scale).ok().map(|()| scale.total)
+    let mut estimator = Estimator::default();
+    walk(value, &mut estimator).ok()?;
+    Some(estimator.total)
 }
 
 #[derive(Default)]
-struct Scale {
+struct Estimator {
     total: u64,
     open: Vec<Frame>,
     /// The next map is a struct with flattened fields.
@@ -30,7 +31,7 @@ struct Frame {
     field: Option<u64>,
 }
 
-impl Scale {
+impl Estimator {
     /// Adds a complete value to the group that contains it.
     fn add(&mut self, weight: u64) {
         let Some(frame) = self.open.last_mut() else {
@@ -38,53 +39,57 @@ impl Scale {
             return;
         };
 
-        frame.weight += match frame.group {
+        match frame.group {
             Group::Struct(_) => match frame.field.take() {
-                None => {
-                    frame.field = Some(weight);
-                    0
-                }
-                Some(_) if weight == 0 => 0,
-                Some(name) => name + weight,
+                // This is the name of a field, which counts only if its value does.
+                None => frame.field = Some(weight),
+                // A release may add an empty field.
+                Some(_) if weight == 0 => {}
+                Some(name) => frame.weight += name + weight,
             },
-            Group::Newtype(_) | Group::Tuple(_) => weight,
-            Group::Variant { name, .. } => name.len() as u64 + weight,
-            Group::Some | Group::List | Group::Set | Group::Map => weight.max(1),
-        };
+            Group::Newtype(_) | Group::Tuple(_) => frame.weight += weight,
+            Group::Variant { name, .. } => frame.weight += name.len() as u64 + weight,
+            // Every element counts, even an empty one.
+            Group::Some | Group::List | Group::Set | Group::Map => frame.weight += weight.max(1),
+        }
     }
 }
 
-impl Visitor for Scale {
+impl Visitor for Estimator {
     fn announce_flattened(&mut self) {
         self.is_flattened = true;
     }
 
     fn visit(&mut self, token: Token<'_>) -> Result<(), Error> {
         let is_field = self.open.last().is_some_and(|frame| frame.field.is_some());
-        let digits = |number: u128| u64::from((u128::BITS - number.leading_zeros()).div_ceil(8));
+        let significant_bytes = |number: u128| u64::from((u128::BITS - number.leading_zeros()).div_ceil(8));
 
         let weight = match token {
             Token::Open(group) => {
-                let group = if mem::take(&mut self.is_flattened) { Group::Struct("") } else { group };
+                let is_flattened = mem::take(&mut self.is_flattened);
+                let group = if is_flattened { Group::Struct("") } else { group };
                 self.open.push(Frame { group, weight: 0, field: None });
                 return Ok(());
             }
             Token::Close => self.open.pop().map_or(0, |frame| frame.weight),
 
             Token::Unit | Token::UnitStruct(_) | Token::None => 0,
+            // It may be the default of a field that a release has added.
             Token::UnitVariant { .. } if is_field => 0,
             Token::UnitVariant { name, .. } => name.len() as u64,
 
+            // The width of a number's type does not count, because a release may widen it.
             Token::Bool(value) => value.into(),
-            Token::Unsigned { value, .. } => digits(value),
-            Token::Signed { value, .. } => digits(value.unsigned_abs()),
-            Token::Char(value) => digits(value.into()),
+            Token::Unsigned { value, .. } => significant_bytes(value),
+            Token::Signed { value, .. } => significant_bytes(value.unsigned_abs()),
+            Token::Char(value) => significant_bytes(value.into()),
             Token::F32(value) => 8 * u64::from(value != 0.0),
             Token::F64(value) => 8 * u64::from(value != 0.0),
 
             Token::Str(text) => text.len() as u64,
             Token::Bytes(bytes) => bytes.len() as u64,
         };
+
         self.add(weight);
         Ok(())
     }
