@@ -41,7 +41,11 @@ pub(crate) async fn save(
     let file = if is_simulated { check() } else { blocking(check).await }?;
 
     let (header, state) = freeze(raft, cluster, source).await?;
-    let write = move || write_verified(&file, &header, &*state)?.publish_new(&file);
+
+    let write = move || {
+        let unpublished = write_verified(&file, &header, &*state)?;
+        unpublished.publish_new(&file)
+    };
     if is_simulated { write() } else { blocking(write).await }
 }
 
@@ -55,13 +59,15 @@ pub(crate) async fn freeze(
         FreezeError::Read(error) => error.into(),
         FreezeError::Unsupported => Error::Refused(error.to_string()),
     })?;
+
     if source == Source::Confirmed {
         let approved = raft.approve_backup(snapshot.last.index).await;
         approved.map_err(|why| Error::Unavailable(format!("no backup was written: {why}")))?;
     }
 
     let identity = Identity { cluster: cluster.into(), node: raft.id() };
-    Ok((ArchiveHeader { identity, group: raft.group(), snapshot }, state))
+    let header = ArchiveHeader { identity, group: raft.group(), snapshot };
+    Ok((header, state))
 }
 
 /// Writes a backup under a temporary name next to `file`, syncs it, and reads it back.
@@ -100,9 +106,14 @@ pub fn write_archive(out: impl Write, header: &ArchiveHeader, state: &dyn Frozen
 
 /// Returns whether a backup or snapshot holds the state of a [`Node`](crate::Node), and not the server's.
 pub fn is_application(reader: &mut ArchiveReader) -> bool {
-    let mut start = [0; SNAPSHOT_MAGIC.len()];
     // The server writes no markers.
-    reader.info().is_marker() || (reader.read_at(0, &mut start).is_ok() && start == *SNAPSHOT_MAGIC)
+    if reader.info().is_marker() {
+        return true;
+    }
+
+    let mut start = [0; SNAPSHOT_MAGIC.len()];
+    let read = reader.read_at(0, &mut start);
+    read.is_ok() && start == *SNAPSHOT_MAGIC
 }
 
 /// A backup whose checksums have been verified.
@@ -121,7 +132,9 @@ impl Verified {
                 reader.verify()?;
                 reader.fingerprint()
             });
-            let advice = if path.is_dir() || path.to_string_lossy().contains("://") {
+
+            let is_directory_or_url = path.is_dir() || path.to_string_lossy().contains("://");
+            let advice = if is_directory_or_url {
                 "Give a backup file. `quorate::history::History` writes one from an archive or a node's directory"
             } else {
                 "Check the path, or use another backup. If this node was restored before, remove `restore`"
@@ -129,6 +142,7 @@ impl Verified {
             let fingerprint = fingerprint.map_err(|error| refusal(&path, &error, advice))?;
             Ok(Self { path, fingerprint, is_simulated })
         };
+
         if is_simulated { verify() } else { blocking(verify).await }
     }
 
@@ -136,12 +150,16 @@ impl Verified {
     pub(crate) async fn check_with(&self, mut machine: AnyMachine) -> Result<ArchiveReader> {
         let path = self.path.clone();
         let mut check = move || {
-            let advice = "Restore it with the application that wrote it, in the same or a later release";
             let open = || ArchiveReader::open(&path).map_err(|error| refusal(&path, &error, "Try again"));
+
             let loaded = machine.restore(&mut SnapshotSource::new(open()?));
+            let advice = "Restore it with the application that wrote it, in the same or a later release";
             loaded.map_err(|error| refusal(&path, &error, advice))?;
+
+            // The trial has consumed the first reader.
             open()
         };
+
         if self.is_simulated { check() } else { blocking(check).await }
     }
 
@@ -173,6 +191,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 
     let (sender, receiver) = mpsc::channel();
     let _cancel = CancelOnDrop(sender.clone());
+
     let runtime = Handle::current();
     let spawned = thread::Builder::new().name("quorate-backup".into()).spawn(move || {
         // The job runs the application's code, which may expect a runtime.
@@ -182,8 +201,13 @@ pub(crate) async fn blocking<T: Send + 'static>(
     });
     spawned.map_err(|error| Error::Backup(format!("can't start a thread: {error}")))?;
 
-    match spawn_blocking(move || receiver.recv()).await {
-        Ok(Ok(Some(outcome))) => outcome.unwrap_or_else(|panic| resume_unwind(panic)),
-        _ => Err(Error::Backup("the runtime is shutting down".into())),
+    let received = spawn_blocking(move || receiver.recv()).await;
+    let Ok(Ok(Some(outcome))) = received else {
+        return Err(Error::Backup("the runtime is shutting down".into()));
+    };
+
+    match outcome {
+        Ok(result) => result,
+        Err(panic) => resume_unwind(panic),
     }
 }

@@ -21,9 +21,10 @@ pub(crate) async fn checksum() -> u32 {
 fn read() -> io::Result<u32> {
     // On Linux, this is the running file even if a deployment has replaced it.
     let file = File::open("/proc/self/exe").or_else(|_| File::open(current_exe()?))?;
-    let length = crc32c::crc32c(&file.metadata()?.len().to_le_bytes());
+    let length = file.metadata()?.len();
+    let seed = crc32c::crc32c(&length.to_le_bytes());
 
-    let mut writer = crc32c::Crc32cWriter::new_with_seed(io::sink(), length);
+    let mut writer = crc32c::Crc32cWriter::new_with_seed(io::sink(), seed);
     io::copy(&mut file.take(CHECKED_BYTES), &mut writer)?;
     Ok(writer.crc32c())
 }

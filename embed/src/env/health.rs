@@ -104,6 +104,17 @@ impl Status {
             archive_lag: None,
         }
     }
+
+    /// Amends the status of a node whose Raft runs, but whose start has not returned, for the reason `why`.
+    fn while_starting(mut self, why: String) -> Self {
+        self.problems.insert(0, problem_of(Role::Starting, &why));
+
+        let summary = match &self.problem {
+            Some(cause) if self.leader.is_some() => format!("{why}; {cause}"),
+            _ => why,
+        };
+        Self { role: Role::Starting, problem: Some(summary), ..self }
+    }
 }
 
 fn problem_of(role: Role, why: &str) -> Problem {
@@ -138,7 +149,9 @@ impl Health {
     /// Returns whether the node has started and [is ready](crate::Node::is_ready).
     pub async fn is_ready(&self) -> bool {
         let Shared { stage, node, .. } = self.lock().clone();
-        match (stage, node.and_then(|node| node.upgrade())) {
+        let node = node.and_then(|node| node.upgrade());
+
+        match (stage, node) {
             (Stage::Started, Some(node)) => node.is_ready().await,
             _ => false,
         }
@@ -149,28 +162,24 @@ impl Health {
     #[must_use]
     pub fn is_live(&self) -> bool {
         let Shared { stage, node, .. } = self.lock().clone();
-        match (stage, node.and_then(|node| node.upgrade())) {
-            (Stage::Starting(_), node) => node.is_none_or(|node| !node.is_stuck()),
-            (Stage::Started, node) => node.is_some_and(|node| node.is_running() && !node.is_stuck()),
-            (Stage::Failed(_), _) => false,
+        let node = node.and_then(|node| node.upgrade());
+
+        match stage {
+            Stage::Starting(_) => node.is_none_or(|node| !node.is_stuck()),
+            Stage::Started => node.is_some_and(|node| node.is_running() && !node.is_stuck()),
+            Stage::Failed(_) => false,
         }
     }
 
     /// Returns the node's [status](crate::Node::status).
     pub async fn status(&self) -> Status {
         let Shared { stage, node, crash, .. } = self.lock().clone();
-        match (stage, node.and_then(|node| node.upgrade())) {
+        let node = node.and_then(|node| node.upgrade());
+
+        match (stage, node) {
             (Stage::Started, Some(node)) => node.status().await,
             (Stage::Started, None) => Status::without_node(Role::Stopped, SHUT_DOWN.into()),
-            (Stage::Starting(why), Some(node)) => {
-                let mut status = node.status().await;
-                status.problems.insert(0, problem_of(Role::Starting, &why));
-                let why = match &status.problem {
-                    Some(cause) if status.leader.is_some() => format!("{why}; {cause}"),
-                    _ => why,
-                };
-                Status { role: Role::Starting, problem: Some(why), ..status }
-            }
+            (Stage::Starting(why), Some(node)) => node.status().await.while_starting(why),
             (Stage::Starting(why), None) => {
                 let mut status = Status::without_node(Role::Starting, why);
                 status.problems.extend(crash);
@@ -211,25 +220,34 @@ impl Health {
 
     /// Returns the handle for a start. A clone of a builder must not take over that of a running node.
     pub(crate) fn for_start(&self) -> Self {
-        if self.node().is_some_and(|node| node.is_running()) { Self::new() } else { self.clone() }
+        let is_in_use = self.node().is_some_and(|node| node.is_running());
+        if is_in_use { Self::new() } else { self.clone() }
     }
 
     /// Runs a start, and records its outcome, also if it is cancelled.
     pub(crate) async fn track<T>(&self, release: u32, start: impl Future<Output = Result<T>>) -> Result<T> {
-        struct Outcome<'a>(&'a Health, Stage);
+        struct RecordOnDrop<'a> {
+            health: &'a Health,
+            stage: Stage,
+        }
 
-        impl Drop for Outcome<'_> {
+        impl Drop for RecordOnDrop<'_> {
             fn drop(&mut self) {
-                self.0.lock().stage = self.1.clone();
+                self.health.lock().stage = self.stage.clone();
             }
         }
 
         let stage = Stage::Starting("it is opening its data".into());
         *self.lock() = Shared { stage, node: None, release: Some(release), crash: None };
 
-        let mut outcome = Outcome(self, Stage::Failed("its start was cancelled".into()));
+        let mut outcome =
+            RecordOnDrop { health: self, stage: Stage::Failed("its start was cancelled".into()) };
         let result = start.await;
-        outcome.1 = result.as_ref().map_or_else(|error| Stage::Failed(error.to_string()), |_| Stage::Started);
+
+        outcome.stage = match &result {
+            Ok(_) => Stage::Started,
+            Err(error) => Stage::Failed(error.to_string()),
+        };
         result
     }
 

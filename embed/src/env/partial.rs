@@ -64,6 +64,8 @@ impl Partial {
     /// Makes the contents durable, and closes the file.
     pub fn finish(self) -> Result<Unpublished> {
         let Self { file, name } = self;
+
+        // The file is closed even if the sync fails.
         let synced = sync(&file);
         let closed = close(file).map_err(io::Error::from);
         synced.and(closed).map_err(|error| failed("can't write", name.path(), error))?;
@@ -95,11 +97,14 @@ impl Unpublished {
             }
             Err(_) => false,
         };
+
         if is_linked {
+            // This deletes the temporary name.
             drop(self);
             return sync_directory_of(file);
         }
 
+        // Either `file` exists, or the link has failed otherwise, as on a file system without hard links.
         refuse_existing(file)?;
         self.publish(file)
     }
@@ -107,12 +112,15 @@ impl Unpublished {
     /// Durably renames it to `file`, and replaces any file of that name.
     pub fn publish(self, file: &Path) -> Result<()> {
         let was_absent = matches!(file.try_exists(), Ok(false));
-        match fs::rename(&self.path, file) {
-            Ok(()) => {}
+
+        if let Err(error) = fs::rename(&self.path, file) {
             // NFS repeats a request whose reply was lost, and the second rename fails (`rename(2)`).
-            Err(error) if error.kind() == ErrorKind::NotFound && was_absent && file.exists() => {}
-            Err(error) => return Err(failed("can't rename to", file, error)),
+            let was_renamed = error.kind() == ErrorKind::NotFound && was_absent && file.exists();
+            if !was_renamed {
+                return Err(failed("can't rename to", file, error));
+            }
         }
+
         sync_directory_of(file)
     }
 }
@@ -154,9 +162,14 @@ pub(crate) fn remove_leftovers(file: &Path, min_age: Duration) {
     // A directory may accept files without allowing a listing.
     let Ok(entries) = fs::read_dir(directory_of(file)) else { return };
 
-    for entry in entries.map_while(io::Result::ok).filter(|it| is_temporary_name(&it.file_name(), name)) {
+    for entry in entries.map_while(io::Result::ok) {
+        if !is_temporary_name(&entry.file_name(), name) {
+            continue;
+        }
+
         let modified = entry.metadata().and_then(|metadata| metadata.modified());
-        if modified.is_ok_and(|time| time.elapsed().unwrap_or_default() >= min_age) {
+        let is_abandoned = modified.is_ok_and(|time| time.elapsed().unwrap_or_default() >= min_age);
+        if is_abandoned {
             remove(&entry.path());
         }
     }
@@ -164,10 +177,10 @@ pub(crate) fn remove_leftovers(file: &Path, min_age: Duration) {
 
 /// Deletes a file, if it exists. SMB refuses while another client has it open, so the next backup tries again.
 pub(crate) fn remove(file: &Path) {
-    if let Err(error) = fs::remove_file(file)
-        && error.kind() != ErrorKind::NotFound
-    {
-        warn!(file = %file.display(), %error, "can't delete an old backup");
+    match fs::remove_file(file) {
+        Ok(()) => {}
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) => warn!(file = %file.display(), %error, "can't delete an old backup"),
     }
 }
 
@@ -184,7 +197,9 @@ fn temporary_name(file: &Path) -> Result<PathBuf> {
 
 fn is_temporary_name(candidate: &OsStr, final_name: &OsStr) -> bool {
     let suffix = candidate.as_encoded_bytes().strip_prefix(final_name.as_encoded_bytes());
-    match suffix.and_then(|suffix| suffix.strip_suffix(b".partial")) {
+    let middle = suffix.and_then(|suffix| suffix.strip_suffix(b".partial"));
+
+    match middle {
         Some([b'.', random @ ..]) => random.len() == 16 && random.iter().all(u8::is_ascii_hexdigit),
         // Up to 0.1.2, the name had no random part.
         Some([]) => true,
@@ -197,7 +212,8 @@ fn directory_of(file: &Path) -> &Path {
 }
 
 fn sync_directory_of(file: &Path) -> Result<()> {
-    match File::open(directory_of(file)).and_then(|dir| sync(&dir)) {
+    let synced = File::open(directory_of(file)).and_then(|dir| sync(&dir));
+    match synced {
         Ok(()) => Ok(()),
         // Only a directory that may be listed can be opened.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
@@ -211,8 +227,9 @@ fn sync_directory_of(file: &Path) -> Result<()> {
 fn sync(file: &File) -> io::Result<()> {
     const UNSUPPORTED: [Errno; 4] = [Errno::EINVAL, Errno::ENOSYS, Errno::ENOTSUP, Errno::EOPNOTSUPP];
 
-    file.sync_all().or_else(|error| match error.raw_os_error() {
-        Some(code) if UNSUPPORTED.contains(&Errno::from_raw(code)) => Ok(()),
-        _ => Err(error),
-    })
+    let Err(error) = file.sync_all() else { return Ok(()) };
+
+    let is_unsupported =
+        error.raw_os_error().is_some_and(|code| UNSUPPORTED.contains(&Errno::from_raw(code)));
+    if is_unsupported { Ok(()) } else { Err(error) }
 }

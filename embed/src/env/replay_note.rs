@@ -30,7 +30,10 @@ pub(crate) struct Place {
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.index)?;
-        self.position.map_or(Ok(()), |position| write!(f, ".{position}"))
+        if let Some(position) = self.position {
+            write!(f, ".{position}")?;
+        }
+        Ok(())
     }
 }
 
@@ -38,10 +41,11 @@ impl FromStr for Place {
     type Err = std::num::ParseIntError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Ok(match text.trim().split_once('.') {
-            Some((index, position)) => Self { index: index.parse()?, position: Some(position.parse()?) },
-            None => Self { index: text.trim().parse()?, position: None },
-        })
+        let text = text.trim();
+        match text.split_once('.') {
+            Some((index, position)) => Ok(Self { index: index.parse()?, position: Some(position.parse()?) }),
+            None => Ok(Self { index: text.parse()?, position: None }),
+        }
     }
 }
 
@@ -61,12 +65,15 @@ impl ReplayNote {
         file.read_to_end(&mut text)?;
 
         let mut lines = text.chunks(LINE_BYTES).map(|line| String::from_utf8_lossy(line).parse().ok());
-        let last = lines.next().flatten();
-        let note = Self { file, suspects: Mutex::new(lines.flatten().collect()) };
+        let interrupted = lines.next().flatten();
+        let suspects = lines.flatten().collect();
+        let note = Self { file, suspects: Mutex::new(suspects) };
 
-        last.inspect(|place| note.suspect(*place));
+        if let Some(place) = interrupted {
+            note.suspect(place);
+        }
         note.set_running(None);
-        Ok((note, last))
+        Ok((note, interrupted))
     }
 
     pub(crate) fn set_running(&self, place: Option<Place>) {
@@ -75,10 +82,13 @@ impl ReplayNote {
 
     pub(crate) fn suspect(&self, place: Place) {
         let mut suspects = self.suspects.lock().unwrap_or_else(PoisonError::into_inner);
-        if suspects.insert(place) {
-            for (line, suspect) in (1..).zip(suspects.iter()) {
-                self.write_line(line, Some(*suspect));
-            }
+        let is_new = suspects.insert(place);
+        if !is_new {
+            return;
+        }
+
+        for (line, suspect) in (1..).zip(suspects.iter()) {
+            self.write_line(line, Some(*suspect));
         }
     }
 
@@ -89,6 +99,8 @@ impl ReplayNote {
     fn write_line(&self, line: usize, place: Option<Place>) {
         let text = place.map(|place| place.to_string()).unwrap_or_default();
         let padded = format!("{text:width$}\n", width = LINE_BYTES - 1);
-        let _only_a_hint = self.file.write_all_at(padded.as_bytes(), (line * LINE_BYTES) as u64);
+
+        let offset = (line * LINE_BYTES) as u64;
+        let _only_a_hint = self.file.write_all_at(padded.as_bytes(), offset);
     }
 }

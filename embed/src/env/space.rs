@@ -28,9 +28,13 @@ pub struct Space {
 impl Space {
     /// Measures the file system of `path`. Some mounts report no size.
     pub(crate) fn of(path: &Path) -> Option<Self> {
-        let found = statvfs(path).ok().filter(|found| found.blocks() > 0)?;
-        let bytes = |blocks| u64::try_from(u128::from(blocks) * u128::from(found.fragment_size())).ok();
-        Some(Self { free: bytes(found.blocks_available())?, capacity: bytes(found.blocks())? })
+        let stats = statvfs(path).ok()?;
+        if stats.blocks() == 0 {
+            return None;
+        }
+
+        let bytes = |blocks| u64::try_from(u128::from(blocks) * u128::from(stats.fragment_size())).ok();
+        Some(Self { free: bytes(stats.blocks_available())?, capacity: bytes(stats.blocks())? })
     }
 
     /// Returns how much the state must leave for the log, and for the checkpoints of the commands that delete.
@@ -60,14 +64,15 @@ impl Measurement {
         Self { log: space, state: space, largest_snapshot: 0, partial_snapshot: 0 }
     }
 
-    /// Measures the data directory `dir`, and tends its reserve file.
+    /// Measures the data directory `dir`, and deletes or creates its reserve file as needed.
     pub(crate) async fn of_directory(dir: PathBuf) -> Option<Self> {
         let measure = move || {
             let log = Space::of(&dir)?;
             tend_reserve_file(&dir, log, true);
 
             let state = Space::of(&dir.join(STATE)).unwrap_or(log);
-            let (largest_snapshot, partial_snapshot) = snapshot_sizes(&dir);
+            let largest_snapshot = largest_file_size(&dir, &["snapshot"]);
+            let partial_snapshot = largest_file_size(&dir, &["taking", "receiving"]);
             Some(Self { log, state, largest_snapshot, partial_snapshot })
         };
         spawn_blocking(measure).await.ok()?
@@ -79,9 +84,15 @@ pub(crate) fn tend_reserve_file(dir: &Path, space: Space, may_create: bool) {
     let path = dir.join(RESERVE_FILE);
     if space.is_critical() {
         let _absent = fs::remove_file(path);
-    } else if may_create && space.free > 2 * space.reserve() && !path.exists() {
-        // The node works without it.
-        if allocate(&path, MAX_RESERVE_FILE.min(space.reserve() / 4)).is_err() {
+        return;
+    }
+
+    let has_plenty = space.free > 2 * space.reserve();
+    if may_create && has_plenty && !path.exists() {
+        let bytes = MAX_RESERVE_FILE.min(space.reserve() / 4);
+        let allocated = allocate(&path, bytes);
+        if allocated.is_err() {
+            // The node works without it.
             let _absent = fs::remove_file(path);
         }
     }
@@ -89,22 +100,32 @@ pub(crate) fn tend_reserve_file(dir: &Path, space: Space, may_create: bool) {
 
 #[cfg(target_os = "linux")]
 fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
-    Ok(nix::fcntl::posix_fallocate(fs::File::create(path)?, 0, bytes.try_into().map_err(io::Error::other)?)?)
+    let file = fs::File::create(path)?;
+    let len = bytes.try_into().map_err(io::Error::other)?;
+    nix::fcntl::posix_fallocate(file, 0, len)?;
+    Ok(())
 }
 
 #[cfg(not(target_os = "linux"))]
 fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
     use io::Read as _;
-    io::copy(&mut io::repeat(0).take(bytes), &mut fs::File::create(path)?).map(drop)
+
+    let mut file = fs::File::create(path)?;
+    io::copy(&mut io::repeat(0).take(bytes), &mut file)?;
+    Ok(())
 }
 
-/// Returns the size of the largest snapshot in `dir`, and how much of the next one has been written.
-fn snapshot_sizes(dir: &Path) -> (u64, u64) {
-    let largest_of = |extensions: &[&str]| {
-        let files = fs::read_dir(dir).into_iter().flatten().flatten();
-        let named =
-            files.filter(|file| extensions.iter().any(|it| file.path().extension() == Some(it.as_ref())));
-        named.filter_map(|file| Some(file.metadata().ok()?.len())).max().unwrap_or(0)
-    };
-    (largest_of(&["snapshot"]), largest_of(&["taking", "receiving"]))
+/// Returns the size of the largest file in `dir` that has one of `extensions`, or 0 if there is none.
+fn largest_file_size(dir: &Path, extensions: &[&str]) -> u64 {
+    let Ok(entries) = fs::read_dir(dir) else { return 0 };
+
+    let mut largest = 0;
+    for entry in entries.flatten() {
+        let path = entry.path();
+        let is_wanted = extensions.iter().any(|extension| path.extension() == Some(extension.as_ref()));
+        if is_wanted && let Ok(metadata) = entry.metadata() {
+            largest = largest.max(metadata.len());
+        }
+    }
+    largest
 }

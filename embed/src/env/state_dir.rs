@@ -63,6 +63,7 @@ impl Subdirectory {
         Self { contents, parent: dir.to_owned(), path: dir.join(STATE), runtime: None }
     }
 
+    /// Returns where the files go that are discarded for `reason`.
     fn aside(&self, reason: &str, is_other_volume: bool) -> PathBuf {
         if is_other_volume {
             self.path.join(format!("{KEPT}{reason}"))
@@ -81,42 +82,55 @@ pub(crate) fn has_state(dir: &Path, contents: Contents) -> bool {
 
 /// Copies the state of the data directory `from` into the empty one `to`.
 pub(crate) fn copy_state(from: &Path, to: &Path, contents: Contents) -> io::Result<()> {
-    create(&to.join(STATE))?;
-    list(from, contents)?
-        .iter()
-        .try_for_each(|name| copy(&from.join(STATE).join(name), &to.join(STATE).join(name)))
+    let source = from.join(STATE);
+    let target = to.join(STATE);
+
+    create(&target)?;
+    for name in list(from, contents)? {
+        copy(&source.join(&name), &target.join(&name))?;
+    }
+    Ok(())
 }
 
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     if !from.is_dir() {
-        // The source may be read-only.
         fs::copy(from, to)?;
+        // The copy has the permissions of the source, which may be read-only.
         return fs::set_permissions(to, fs::Permissions::from_mode(0o600));
     }
+
     create(to)?;
-    fs::read_dir(from)?.try_for_each(|entry| entry.and_then(|it| copy(&it.path(), &to.join(it.file_name()))))
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        copy(&entry.path(), &to.join(entry.file_name()))?;
+    }
+    Ok(())
 }
 
 /// Moves the state in `dir` into the directory `to`, and returns whether there was one. An unfinished one stays, to
 /// be deleted.
 pub(crate) fn set_aside(dir: &Path, contents: Contents, to: &Path) -> io::Result<bool> {
-    let has_state = dir.join(STATE).try_exists()? && !dir.join(STATE).join(UNFINISHED).try_exists()?;
-    if has_state && is_other_volume(dir)? {
+    let state = dir.join(STATE);
+    let has_state = state.try_exists()? && !state.join(UNFINISHED).try_exists()?;
+    if !has_state {
+        return Ok(false);
+    }
+
+    // A link or a mount point is never renamed, so its files move into a subdirectory that is named after `to`.
+    if is_other_volume(dir)? {
         let name = to.file_name().unwrap_or_default().to_string_lossy();
         let has_files = !list(dir, contents)?.is_empty();
         if has_files {
-            move_files(dir, contents, &dir.join(STATE).join(format!("{KEPT}{name}")))?;
+            move_files(dir, contents, &state.join(format!("{KEPT}{name}")))?;
         }
         return Ok(has_files);
     }
 
-    if has_state {
-        create(to)?;
-        fs::rename(dir.join(STATE), to.join(STATE))?;
-        sync(to)?;
-        sync(dir)?;
-    }
-    Ok(has_state)
+    create(to)?;
+    fs::rename(&state, to.join(STATE))?;
+    sync(to)?;
+    sync(dir)?;
+    Ok(true)
 }
 
 /// Fails if `state` is a link to nothing.
@@ -141,10 +155,13 @@ fn is_other_volume(dir: &Path) -> io::Result<bool> {
 
 /// Returns the names of the current state's files in the data directory `dir`.
 fn list(dir: &Path, contents: Contents) -> io::Result<Vec<String>> {
-    let names =
-        fs::read_dir(dir.join(STATE))?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
-    let mut names = names.collect::<io::Result<Vec<_>>>()?;
-    names.retain(|name| !name.starts_with(KEPT) && name != LOST_AND_FOUND);
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir.join(STATE))? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if !name.starts_with(KEPT) && name != LOST_AND_FOUND {
+            names.push(name);
+        }
+    }
 
     // Another volume may hold other files too, which must be neither moved nor deleted.
     if contents == Contents::Tables && is_other_volume(dir)? {
@@ -160,13 +177,16 @@ fn move_files(dir: &Path, contents: Contents, to: &Path) -> io::Result<()> {
     let (marks, files): (Vec<_>, Vec<_>) = list(dir, contents)?.into_iter().partition(|name| is_mark(name));
 
     for names in [files, marks] {
-        names.iter().try_for_each(|name| fs::rename(state.join(name), to.join(name)))?;
+        for name in &names {
+            fs::rename(state.join(name), to.join(name))?;
+        }
         sync(to)?;
         sync(state)?;
     }
     Ok(())
 }
 
+/// Returns whether a file of this name marks the state as unusable.
 fn is_mark(name: &str) -> bool {
     [DAMAGED, UNFINISHED].contains(&name)
 }
@@ -188,7 +208,9 @@ impl StateDir for Subdirectory {
         check_link(&self.path)?;
         create(&self.path)?;
         sync(&self.parent)?;
-        Ok(Box::new(RedbStore::lock_directory(&self.path).map_err(io::Error::other)?))
+
+        let lock = RedbStore::lock_directory(&self.path).map_err(io::Error::other)?;
+        Ok(Box::new(lock))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -199,7 +221,9 @@ impl StateDir for Subdirectory {
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).mode(0o600).open(self.path.join(name))?;
         sync(&self.path)?;
-        Ok(Box::new(FileBackend::new(file).map_err(io::Error::other)?))
+
+        let backend = FileBackend::new(file).map_err(io::Error::other)?;
+        Ok(Box::new(backend))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -209,11 +233,13 @@ impl StateDir for Subdirectory {
 
     fn discard(&self, keep: bool) -> io::Result<()> {
         let is_other_volume = is_other_volume(&self.parent)?;
-        let aside = self.aside(if keep { "damaged" } else { "unfinished" }, is_other_volume);
+        let reason = if keep { "damaged" } else { "unfinished" };
+        let aside = self.aside(reason, is_other_volume);
 
         // If only marks remain, a crash has interrupted the move, and `aside` has the files of this very state.
         let has_files = self.list()?.iter().any(|name| !is_mark(name));
-        if aside.try_exists()? && (has_files || !is_other_volume) {
+        let was_interrupted = is_other_volume && !has_files;
+        if aside.try_exists()? && !was_interrupted {
             fs::remove_dir_all(&aside)?;
         }
 
@@ -226,7 +252,11 @@ impl StateDir for Subdirectory {
 
         // Without its mark, the directory can be moved back.
         let _absent = fs::remove_file(aside.join(DAMAGED));
-        if keep { Ok(()) } else { fs::remove_dir_all(&aside) }
+
+        if !keep {
+            fs::remove_dir_all(&aside)?;
+        }
+        Ok(())
     }
 
     fn kept_path(&self) -> PathBuf {
@@ -238,12 +268,14 @@ impl StateDir for Subdirectory {
         use nix::fcntl::{PosixFadviseAdvice::POSIX_FADV_DONTNEED, posix_fadvise};
 
         // A length of 0 would mean all of the file.
-        if !bytes.is_empty()
-            && let Ok(file) = File::open(self.path.join(name))
-            && let (Ok(start), Ok(len)) = (bytes.start.try_into(), (bytes.end - bytes.start).try_into())
-        {
-            let _only_advice = posix_fadvise(file, start, len, POSIX_FADV_DONTNEED);
+        if bytes.is_empty() {
+            return;
         }
+
+        let Ok(file) = File::open(self.path.join(name)) else { return };
+        let Ok(start) = bytes.start.try_into() else { return };
+        let Ok(len) = (bytes.end - bytes.start).try_into() else { return };
+        let _only_advice = posix_fadvise(file, start, len, POSIX_FADV_DONTNEED);
     }
 
     fn space(&self) -> Option<Space> {
@@ -252,7 +284,9 @@ impl StateDir for Subdirectory {
 
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) {
         match &self.runtime {
-            Some(runtime) => drop(runtime.spawn_blocking(job)),
+            Some(runtime) => {
+                runtime.spawn_blocking(job);
+            }
             None => job(),
         }
     }
