@@ -13,6 +13,7 @@ pub fn escape(text: impl AsRef<[u8]>) -> String {
         for c in chunk.valid().chars() {
             // Joiners belong to many scripts and to emoji, but after ASCII they only disguise a name.
             let is_stray = is_joiner(c) && out.chars().next_back().is_none_or(|before| before.is_ascii());
+
             match c {
                 '\n' | '\r' | '\t' => out.extend(c.escape_default()),
                 _ if c.is_ascii_control() => push_byte(&mut out, c as u8),
@@ -20,6 +21,7 @@ pub fn escape(text: impl AsRef<[u8]>) -> String {
                 _ => out.push(c),
             }
         }
+
         for byte in chunk.invalid() {
             push_byte(&mut out, *byte);
         }

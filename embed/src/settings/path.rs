@@ -31,10 +31,10 @@ pub fn path_in(base: &Path, written: &OsStr) -> Result<PathBuf, String> {
     }
 
     match expand(text) {
-        Ok(meant) if meant == written => Ok(literal),
+        Ok(expanded) if expanded == written => Ok(literal),
         // Up to 0.1.2, `~/q` created a store in a directory named `~`. Its node must not start empty elsewhere.
         Ok(_) if is_in_use(&literal) => Ok(literal),
-        Ok(meant) => Ok(base.join(meant)),
+        Ok(expanded) => Ok(base.join(expanded)),
         Err(_) if shell_syntax_exists(&literal) => Ok(literal),
         Err(why) => Err(why),
     }
@@ -49,13 +49,17 @@ pub fn existing_file(written: PathBuf) -> PathBuf {
 /// Returns whether `path` is a file, or a directory that is not empty.
 #[must_use]
 pub fn is_in_use(path: &Path) -> bool {
-    path.read_dir().map_or_else(|_| path.exists(), |mut entries| entries.next().is_some())
+    match path.read_dir() {
+        Ok(mut entries) => entries.next().is_some(),
+        Err(_) => path.exists(),
+    }
 }
 
 /// Returns whether a name in `path` has quotes, a variable or the like.
 #[must_use]
 pub fn has_shell_syntax(path: &Path) -> bool {
-    path.iter().filter_map(OsStr::to_str).any(|name| !expand(name).is_ok_and(|meant| meant == name))
+    let is_literal = |name: &str| expand(name).is_ok_and(|expanded| expanded == name);
+    path.iter().filter_map(OsStr::to_str).any(|name| !is_literal(name))
 }
 
 /// Returns whether a value may contain a private key, which no error must repeat.
@@ -65,8 +69,9 @@ pub fn is_pem(value: &OsStr) -> bool {
 
 /// Returns whether the names with shell syntax are real ones, as for a new file in `/mnt/$Backups`.
 fn shell_syntax_exists(path: &Path) -> bool {
-    let is_unusual = |part: &&Path| part.file_name().is_some_and(|name| has_shell_syntax(name.as_ref()));
-    path.ancestors().find(is_unusual).is_some_and(Path::exists)
+    let ends_in_syntax = |part: &&Path| part.file_name().is_some_and(|name| has_shell_syntax(name.as_ref()));
+    let deepest = path.ancestors().find(ends_in_syntax);
+    deepest.is_some_and(Path::exists)
 }
 
 fn expand(text: &str) -> Result<OsString, String> {
@@ -81,7 +86,8 @@ fn expand(text: &str) -> Result<OsString, String> {
 
     let mut expanded = OsString::new();
     if let Some(in_home) = rest.strip_prefix('~') {
-        if !in_home.is_empty() && !in_home.starts_with('/') {
+        let names_a_user = !in_home.is_empty() && !in_home.starts_with('/');
+        if names_a_user {
             return Err("~USER is not supported: write the full path".to_owned());
         }
         expanded.push(variable("HOME")?);
@@ -102,27 +108,34 @@ fn expand(text: &str) -> Result<OsString, String> {
 fn substitute(text: &str) -> Result<(OsString, &str), String> {
     let is_in_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
 
+    // `$(COMMAND)` is matched here only to be refused.
     let (name, rest) = if text.starts_with(['{', '(']) {
         text.strip_prefix('{')
             .and_then(|braced| braced.split_once('}'))
             .filter(|(name, _)| !name.is_empty() && name.chars().all(is_in_name))
             .ok_or("only $NAME and ${NAME} are expanded: write the full path")?
     } else if text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') {
-        text.split_at(text.find(|c| !is_in_name(c)).unwrap_or(text.len()))
+        let name_len = text.find(|c| !is_in_name(c)).unwrap_or(text.len());
+        text.split_at(name_len)
     } else {
         // Not a variable, as in the share `/mnt/c$/backups`.
         return Ok(("$".into(), text));
     };
-    Ok((variable(name)?, rest))
+
+    let value = variable(name)?;
+    Ok((value, rest))
 }
 
 fn variable(name: &str) -> Result<OsString, String> {
     // An empty value would turn `$VOLUME/data` into `/data`.
     let value = env::var_os(name).filter(|value| !unquote(&value.to_string_lossy()).is_empty());
-    let value =
-        value.ok_or_else(|| format!("the variable {name} is not set: set it, or write the full path"))?;
+    let Some(value) = value else {
+        return Err(format!("the variable {name} is not set: set it, or write the full path"));
+    };
 
-    // It may come from the same environment file as the path.
-    let unquoted = value.to_str().map(|text| trim(unquote(text)).into());
-    Ok(unquoted.unwrap_or(value))
+    // It may come from the same environment file as the path, and so have quotes too.
+    match value.to_str() {
+        Some(text) => Ok(trim(unquote(text)).into()),
+        None => Ok(value),
+    }
 }

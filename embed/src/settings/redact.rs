@@ -13,30 +13,49 @@ pub fn redact(message: &str) -> String {
 
 fn hide_pem(message: &str) -> String {
     let Some((before, block)) = message.split_once("-----BEGIN") else { return message.to_owned() };
-    let after = block.rsplit_once("-----END").and_then(|(_, label)| label.split_once("-----"));
-    format!("{before}{HIDDEN}{}", after.map_or("", |(_, after)| after))
+
+    // Without a complete last `END` line, all the rest is hidden.
+    let end = block.rsplit_once("-----END").and_then(|(_, label)| label.split_once("-----"));
+    let after = end.map_or("", |(_, after)| after);
+    format!("{before}{HIDDEN}{after}")
 }
 
 /// Hides `USER:PASSWORD` before an `@`.
 fn hide_credentials(message: &str) -> String {
-    let hide = |word: &str| {
-        let (before, host) = word.rsplit_once('@')?;
-        let credentials =
-            before.split_once("://").map_or(before.trim_start_matches(['"', '\'']), |(_, rest)| rest);
-        let start = before.strip_suffix(credentials)?;
-        credentials.contains(':').then(|| format!("{start}{HIDDEN}@{host}"))
+    let hide = |word: &str| without_credentials(word).unwrap_or_else(|| word.to_owned());
+    message.split_inclusive(' ').map(hide).collect()
+}
+
+/// Returns `word` with its credentials hidden, or `None` if it has none.
+fn without_credentials(word: &str) -> Option<String> {
+    let (before, host) = word.rsplit_once('@')?;
+    let credentials = match before.split_once("://") {
+        Some((_scheme, rest)) => rest,
+        None => before.trim_start_matches(['"', '\'']),
     };
-    message.split_inclusive(' ').map(|word| hide(word).unwrap_or_else(|| word.to_owned())).collect()
+
+    let has_password = credentials.contains(':');
+    if !has_password {
+        return None;
+    }
+
+    let start = before.strip_suffix(credentials)?;
+    Some(format!("{start}{HIDDEN}@{host}"))
 }
 
 fn hide_long_words(message: &str) -> String {
     let is_separator = |c: char| !c.is_ascii_alphanumeric();
+
     let mut shown = String::new();
     for piece in message.split_inclusive(is_separator) {
-        let (word, separator) = piece.split_at(piece.find(is_separator).unwrap_or(piece.len()));
+        let word_len = piece.find(is_separator).unwrap_or(piece.len());
+        let (word, separator) = piece.split_at(word_len);
+
         // Container volumes have directories with such names.
         let is_directory = shown.ends_with('/') && separator == "/";
-        shown += if word.len() >= SECRET_CHARS && !is_directory { HIDDEN } else { word };
+        let may_be_secret = word.len() >= SECRET_CHARS && !is_directory;
+
+        shown += if may_be_secret { HIDDEN } else { word };
         shown += separator;
     }
     shown

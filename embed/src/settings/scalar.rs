@@ -23,7 +23,8 @@ pub fn unquote(text: &str) -> &str {
 
 /// Fails if a value ends in a comment. In an environment file, systemd and Docker make it part of the value.
 pub fn refuse_comment(text: &str) -> Result<(), String> {
-    if text.split_whitespace().skip(1).any(|word| word == "#") {
+    let has_comment = text.split_whitespace().skip(1).any(|word| word == "#");
+    if has_comment {
         return Err("it ends in a comment: move that to a line of its own".to_owned());
     }
     Ok(())
@@ -45,7 +46,10 @@ pub fn number<T: FromStr<Err = ParseIntError>>(text: &str) -> Result<T, String> 
 
 /// Parses a number from 1.
 pub fn positive(text: &str) -> Result<usize, String> {
-    Some(number(text)?).filter(|count| *count > 0).ok_or_else(|| "it must be at least 1".to_owned())
+    match number(text)? {
+        0 => Err("it must be at least 1".to_owned()),
+        count => Ok(count),
+    }
 }
 
 /// Parses a number of voters, or `all`.
@@ -53,6 +57,7 @@ pub fn voters(text: &str) -> Result<usize, String> {
     if trim(unquote(text)).eq_ignore_ascii_case("all") {
         return Ok(usize::MAX);
     }
+
     match number(text)? {
         voters @ 0..3 => Err(format!("{voters} voters cannot survive a failure: use 3 or more")),
         voters => Ok(voters),

@@ -4,7 +4,8 @@ use std::{fs, io, path::Path};
 
 /// Reads a file and [`decode`]s it.
 pub fn read(path: &Path) -> io::Result<String> {
-    decode(&fs::read(path)?).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
+    let bytes = fs::read(path)?;
+    decode(&bytes).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark, and drops the mark. If the text has no line feed, its
@@ -18,20 +19,30 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
         }
         [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
         [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        [0xEF, 0xBB, 0xBF, rest @ ..] | rest => str::from_utf8(rest)
-            .map_err(|error| {
-                format!("line {} is not UTF-8: save the text as UTF-8", line_at(rest, error.valid_up_to()))
-            })?
-            .to_owned(),
+        [0xEF, 0xBB, 0xBF, rest @ ..] | rest => utf8(rest)?,
     };
+
     Ok(if text.contains('\n') { text } else { text.replace('\r', "\n") })
+}
+
+fn utf8(bytes: &[u8]) -> Result<String, String> {
+    match str::from_utf8(bytes) {
+        Ok(text) => Ok(text.to_owned()),
+        Err(error) => {
+            let line = line_at(bytes, error.valid_up_to());
+            Err(format!("line {line} is not UTF-8: save the text as UTF-8"))
+        }
+    }
 }
 
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let (pairs, odd) = bytes.as_chunks();
-    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    let text = text.ok().filter(|_| odd.is_empty());
-    text.ok_or_else(|| "the text begins as UTF-16 but is not valid UTF-16: save it as UTF-8".to_owned())
+    let decoded: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
+
+    match decoded {
+        Ok(text) if odd.is_empty() => Ok(text),
+        _ => Err("the text begins as UTF-16 but is not valid UTF-16: save it as UTF-8".to_owned()),
+    }
 }
 
 /// Returns the number of the line that contains the byte at `offset`, counting from 1.

@@ -14,6 +14,7 @@ pub fn with_units(text: &str) -> Result<Duration, String> {
     if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
         return Err("M is ambiguous: write m for minutes, or months".to_owned());
     }
+
     humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|error| error.to_string())
 }
 
@@ -28,12 +29,16 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 
 /// Parses a duration in which a bare number means milliseconds, as in etcd's timer flags.
 pub fn milliseconds(text: &str) -> Result<Duration, String> {
-    trim(unquote(text)).parse().map(Duration::from_millis).or_else(|_| duration(text))
+    match trim(unquote(text)).parse() {
+        Ok(millis) => Ok(Duration::from_millis(millis)),
+        Err(_) => duration(text),
+    }
 }
 
 /// Parses a duration in which a bare number, such as `5` or `0.5`, means seconds.
 pub fn seconds(text: &str) -> Result<Duration, String> {
     let text = trim(unquote(text));
+
     let time = if let Ok(whole) = text.parse() {
         Ok(Duration::from_secs(whole))
     } else if let Ok(fraction) = text.parse() {
@@ -41,6 +46,7 @@ pub fn seconds(text: &str) -> Result<Duration, String> {
     } else {
         with_units(text)
     };
+
     time.map_err(|why| format!("{text:?} is not a number of seconds or a duration, such as 30 or 5m: {why}"))
 }
 
@@ -68,6 +74,10 @@ pub fn silence(text: &str) -> Result<Duration, String> {
     if trim(unquote(text)).eq_ignore_ascii_case("never") {
         return Ok(Duration::MAX);
     }
-    let silence = Some(seconds(text)?).filter(|silence| !silence.is_zero());
-    silence.ok_or_else(|| "it must be above 0: to keep silent standbys, use `never`".to_owned())
+
+    let silence = seconds(text)?;
+    if silence.is_zero() {
+        return Err("it must be above 0: to keep silent standbys, use `never`".to_owned());
+    }
+    Ok(silence)
 }

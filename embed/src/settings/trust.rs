@@ -30,22 +30,23 @@ pub enum Trust {
 impl Trust {
     /// Reads the credentials. The error names their source.
     pub fn load(&self) -> Result<Credentials, String> {
-        let (source, text) = match self {
+        let parse =
+            |source: &str, text: &str| from_secrets(unquote(text)).map_err(|why| format!("{source}: {why}"));
+
+        match self {
             Self::Certificates { ca, cert, key } => {
-                return Credentials::load(cert, key, ca)
-                    .map_err(|error| format!("peer certificates: {error}"));
+                Credentials::load(cert, key, ca).map_err(|error| format!("peer certificates: {error}"))
             }
             Self::SecretFile(path) => {
                 let source = path.display().to_string();
                 let text = text_file::read(path).map_err(|error| format!("can't read {source}: {error}"))?;
-                (source, text)
+                parse(&source, &text)
             }
             Self::SecretVariable => {
                 let text = env::var_os(SECRET_VARIABLE).unwrap_or_default();
-                (SECRET_VARIABLE.to_owned(), text.to_string_lossy().into_owned())
+                parse(SECRET_VARIABLE, &text.to_string_lossy())
             }
-        };
-        from_secrets(unquote(&text)).map_err(|why| format!("{source}: {why}"))
+        }
     }
 
     /// Returns what its files hold, so that a change can be noticed however they are replaced.
@@ -67,6 +68,8 @@ pub(crate) fn from_secrets(secrets: &str) -> Result<Credentials, String> {
         // Let the parser explain what a secret looks like.
         items.push("");
     }
-    let secrets = items.into_iter().map(str::parse).collect::<Result<Vec<Secret>, _>>();
-    Credentials::from_secrets(&secrets.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
+
+    let parsed = items.into_iter().map(str::parse).collect::<Result<Vec<Secret>, _>>();
+    let secrets = parsed.map_err(|error| error.to_string())?;
+    Credentials::from_secrets(&secrets).map_err(|error| error.to_string())
 }
