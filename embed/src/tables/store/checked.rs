@@ -104,8 +104,10 @@ struct Pages {
 
 impl Pages {
     fn get(&self, page: u64) -> Option<&Vec<u8>> {
-        let flushing =
-            || self.flushing.binary_search_by_key(&page, |it| it.0).ok().map(|at| &self.flushing[at].1);
+        let flushing = || {
+            let at = self.flushing.binary_search_by_key(&page, |(number, _)| *number).ok()?;
+            Some(&self.flushing[at].1)
+        };
         self.pending.get(&page).or_else(flushing)
     }
 }
@@ -159,8 +161,12 @@ impl CheckedFile {
         let is_wrong = |page: &u64| {
             let read = self.file.read(position(*page), &mut bytes);
             let read = read.and_then(|()| self.file.read(checksum_position(*page), &mut sum));
+            if read.is_err() {
+                return true;
+            }
+
             let was_never_written = sum == [0; 4] && bytes == [0; PAGE as usize];
-            read.is_err() || !(was_never_written || checksum(*page, &bytes) == sum)
+            !was_never_written && checksum(*page, &bytes) != sum
         };
         (pages.start.max(1)..pages.end).filter(is_wrong).collect()
     }
@@ -172,11 +178,13 @@ impl CheckedFile {
     /// Raises the stamps, unless this transaction has done so.
     fn raise_stamps(&self) -> io::Result<()> {
         let mut stamp = self.stamp();
-        if !mem::replace(&mut stamp.is_raised, true) {
-            stamp.counter += 1;
-            self.write_stamps(stamp.counter)?;
+        if stamp.is_raised {
+            return Ok(());
         }
-        Ok(())
+
+        stamp.is_raised = true;
+        stamp.counter += 1;
+        self.write_stamps(stamp.counter)
     }
 
     fn write_stamps(&self, counter: u64) -> io::Result<()> {
@@ -184,10 +192,12 @@ impl CheckedFile {
         if self.file.len()? == last {
             self.file.set_len(last + stamps::BYTES as u64)?;
         }
+
         self.file.write(last, &stamps::encode(counter))?;
         self.file.write(FIRST_STAMP, &stamps::encode(counter))
     }
 
+    /// Reports damage. It [unwinds](as_reader) out of a read, and otherwise returns an error for redb.
     fn damaged(&self, what: String) -> io::Error {
         if cfg!(panic = "unwind") && IS_READER.get() && !self.is_closed() {
             resume_unwind(Box::new(DamagedPage(what)));
@@ -221,20 +231,7 @@ impl CheckedFile {
                 self.file.sync_data()?;
             }
             for group in pages.chunk_by(|(a, _), (b, _)| a / GROUP == b / GROUP) {
-                let first = group[0].0;
-                let last = group[group.len() - 1].0;
-                let mut sums = vec![[0; 4]; (last - first + 1) as usize];
-                self.read_at(checksum_position(first), sums.as_flattened_mut())?;
-
-                for neighbours in group.chunk_by(|(a, _), (b, _)| a + 1 == *b) {
-                    joined.clear();
-                    for (page, bytes) in neighbours {
-                        sums[(page - first) as usize] = checksum(*page, bytes);
-                        joined.extend_from_slice(bytes);
-                    }
-                    self.file.write(position(neighbours[0].0), &joined)?;
-                }
-                self.file.write(checksum_position(first), sums.as_flattened())?;
+                self.write_group(group, &mut joined)?;
             }
         }
 
@@ -243,6 +240,26 @@ impl CheckedFile {
         pages.flushing = Arc::default();
         pages.spare.extend(Arc::unwrap_or_clone(pending).into_iter().map(|(_, buffer)| buffer));
         Ok(())
+    }
+
+    /// Writes the sorted pages of one [`GROUP`], and then their checksums. `joined` is a buffer for neighbouring pages.
+    fn write_group(&self, group: &[&(u64, Vec<u8>)], joined: &mut Vec<u8>) -> io::Result<()> {
+        // The checksums are written in one piece, so those of the pages in between must be read first.
+        let first = group[0].0;
+        let last = group[group.len() - 1].0;
+        let mut sums = vec![[0; 4]; (last - first + 1) as usize];
+        self.read_at(checksum_position(first), sums.as_flattened_mut())?;
+
+        for neighbours in group.chunk_by(|(a, _), (b, _)| a + 1 == *b) {
+            joined.clear();
+            for (page, bytes) in neighbours {
+                sums[(page - first) as usize] = checksum(*page, bytes);
+                joined.extend_from_slice(bytes);
+            }
+            self.file.write(position(neighbours[0].0), joined)?;
+        }
+
+        self.file.write(checksum_position(first), sums.as_flattened())
     }
 
     /// Returns whether this transaction has already written these `bytes`. When it commits, redb writes every page again
@@ -272,12 +289,30 @@ impl CheckedFile {
     fn header(&self) -> io::Result<(usize, Vec<u8>)> {
         let mut copies = [0; 2 * SECTOR];
         self.read_at(position(0), &mut copies)?;
+
         let is_intact = |copy: &[u8]| copy[HEADER..] == checksum(0, &copy[..HEADER]);
         match copies.chunks(SECTOR).position(is_intact) {
             Some(copy) => Ok((copy, copies[copy * SECTOR..][..HEADER].to_vec())),
             None if copies == [0; 2 * SECTOR] => Ok((0, vec![0; HEADER])),
             None => Err(self.damaged("the header of the tables' file has a wrong checksum".into())),
         }
+    }
+
+    /// Changes a part of both copies of the header. That ends a transaction.
+    fn write_header(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.flush()?;
+        self.stamp().is_raised = false;
+        self.pages().written.clear();
+
+        let (intact, mut header) = self.header()?;
+        header[offset as usize..][..data.len()].copy_from_slice(data);
+        header.extend(checksum(0, &header));
+
+        // The intact copy goes last, so that there always is one.
+        for copy in [1 - intact, intact] {
+            self.file.write(position(0) + (copy * SECTOR) as u64, &header)?;
+        }
+        Ok(())
     }
 }
 
@@ -308,13 +343,18 @@ pub(super) const fn bytes_of(pages: &Range<u64>) -> Range<u64> {
 
 /// Returns the first of the whole pages at `offset`, or `None` for a part of the header.
 fn first_page(offset: u64, len: usize) -> io::Result<Option<u64>> {
-    if offset.saturating_add(len as u64) <= HEADER as u64 {
-        Ok(None)
-    } else if offset > 0 && offset.is_multiple_of(PAGE) && (len as u64).is_multiple_of(PAGE) {
-        Ok(Some(offset / PAGE))
-    } else {
-        Err(io::Error::other(format!("redb has accessed {len} bytes at {offset}, which are not whole pages")))
+    let is_in_header = offset.saturating_add(len as u64) <= HEADER as u64;
+    if is_in_header {
+        return Ok(None);
     }
+
+    let are_whole_pages = offset > 0 && offset.is_multiple_of(PAGE) && (len as u64).is_multiple_of(PAGE);
+    if !are_whole_pages {
+        return Err(io::Error::other(format!(
+            "redb has accessed {len} bytes at {offset}, which are not whole pages"
+        )));
+    }
+    Ok(Some(offset / PAGE))
 }
 
 impl StorageBackend for CheckedFile {
@@ -337,19 +377,26 @@ impl StorageBackend for CheckedFile {
 
         self.file.set_len(end)?;
         self.page_count.store(pages, Relaxed);
-        if end > 0 { self.write_stamps(stamp.counter) } else { Ok(()) }
+
+        if end > 0 {
+            self.write_stamps(stamp.counter)?;
+        }
+        Ok(())
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let Some(first) = first_page(offset, out.len())? else {
-            out.copy_from_slice(&self.header()?.1[offset as usize..][..out.len()]);
+            let (_, header) = self.header()?;
+            out.copy_from_slice(&header[offset as usize..][..out.len()]);
             return Ok(());
         };
+
         for (page, bytes) in (first..).zip(out.chunks_mut(PAGE as usize)) {
             if let Some(pending) = self.pages().get(page) {
                 bytes.copy_from_slice(pending);
                 continue;
             }
+
             let mut expected = [0; 4];
             self.read_at(position(page), bytes)?;
             self.read_at(checksum_position(page), &mut expected)?;
@@ -365,22 +412,17 @@ impl StorageBackend for CheckedFile {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let Some(first) = first_page(offset, data.len())? else {
-            self.flush()?;
-            self.stamp().is_raised = false;
-            self.pages().written.clear();
-
-            let (intact, mut header) = self.header()?;
-            header[offset as usize..][..data.len()].copy_from_slice(data);
-            header.extend(checksum(0, &header));
-            // The intact copy goes last, so that there always is one.
-            let write = |copy: usize| self.file.write(position(0) + (copy * SECTOR) as u64, &header);
-            return write(1 - intact).and_then(|()| write(intact));
+            self.write_header(offset, data)?;
+            return Ok(());
         };
+
         for (page, bytes) in (first..).zip(data.chunks(PAGE as usize)) {
             let mut pages = self.pages();
             let mut buffer = pages.spare.pop().unwrap_or_default();
             bytes.clone_into(&mut buffer);
             pages.pending.insert(page, buffer);
+
+            // A reader leaves its pages pending, because it must not wait for the disk.
             if pages.pending.len() >= MAX_PENDING && IS_WRITER.get() {
                 drop(pages);
                 self.flush()?;

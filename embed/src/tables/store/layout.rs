@@ -121,7 +121,10 @@ impl Layout {
         for (count, run) in (1..).zip(self.runs[folding..].iter().rev()) {
             total += run.bytes;
             largest = run.bytes.max(largest);
-            if total <= sizes.small_run || (total >= largest * MERGE_RATIO && total <= limit) {
+
+            let is_small = total <= sizes.small_run;
+            let pays_off = total >= largest * MERGE_RATIO && total <= limit;
+            if is_small || pays_off {
                 chosen = count;
             }
         }
@@ -141,12 +144,14 @@ impl Layout {
         let allowed = if is_space_low { 0 } else { self.live_bytes / 2 };
         let has_garbage = self.bytes() > self.live_bytes + allowed + sizes.garbage;
 
-        !self.runs.is_empty() && (are_large || are_many || are_mostly_removals || has_garbage)
+        let is_worthwhile = are_large || are_many || are_mostly_removals || has_garbage;
+        !self.runs.is_empty() && is_worthwhile
     }
 
     /// Returns whether so much of the file is unused that a start should give that back. It takes time for each row.
     pub(super) fn is_compaction_due(&self, sizes: Sizes, is_space_low: bool) -> bool {
         let needed = self.bytes() + sizes.garbage;
-        self.peak_bytes > if is_space_low { needed + needed / 4 } else { needed * 3 }
+        let allowed = if is_space_low { needed + needed / 4 } else { needed * 3 };
+        self.peak_bytes > allowed
     }
 }

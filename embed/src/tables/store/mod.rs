@@ -104,7 +104,7 @@ struct Shared {
     sizes: Sizes,
 
     latest: Mutex<Arc<Stored>>,
-    /// That of `latest`, which every command needs.
+    /// A copy of `latest.commits`, so that each command can read it without the lock.
     commits: AtomicU64,
 
     is_space_low: Flag,
@@ -141,7 +141,9 @@ impl TableFile {
 
     pub(super) fn checkpoint_data(&self) -> Result<Option<Vec<u8>>, StateError> {
         let database = self.0.database();
-        let checkpoint = opening::read_checkpoint(database.as_ref().ok_or(Rejected::Closed)?, &self.0.file)?;
+        let database = database.as_ref().ok_or(Rejected::Closed)?;
+
+        let checkpoint = opening::read_checkpoint(database, &self.0.file)?;
         Ok(checkpoint.map(|checkpoint| checkpoint.data))
     }
 
@@ -156,13 +158,14 @@ impl TableFile {
             writer.add(&layers, may_use_runs, self.0.is_space_low.get())?;
             writer.add_steps(recent)?;
 
-            let format =
-                if may_use_runs || !writer.layout.runs.is_empty() { WITH_RUNS } else { WITHOUT_RUNS };
+            let may_have_runs = may_use_runs || !writer.layout.runs.is_empty();
+            let format = if may_have_runs { WITH_RUNS } else { WITHOUT_RUNS };
             let value = [&[format][..], &summary.hash.to_le_bytes(), &data].concat();
             writer.transaction.open_table(CHECKPOINT)?.insert((), &*value)?;
             writer.layout.checkpoint_sum = opening::checksum(&value);
             Ok(summary)
         };
+
         self.0.write(change, |stored| {
             stored.checkpoint = number;
             stored.took = began.elapsed();
@@ -188,15 +191,18 @@ impl TableFile {
                     if !has_more {
                         break;
                     }
+
                     end.insert_before(&*key, &*row)?;
                     summary.replace(&key, None, Some(&row));
                     writer.layout.base_bytes += size_of_row(&key, &row);
                 }
+
                 end.close()?;
                 Ok(summary)
             };
             self.0.write(change, |_| {})?;
         }
+
         self.0.file.is_loading.set(false);
         Ok(())
     }
@@ -218,7 +224,9 @@ impl TableFile {
 impl Drop for TableFile {
     fn drop(&mut self) {
         self.0.file.set_closed();
-        close(self.0.database().take());
+
+        let mut database = self.0.database();
+        close(database.take());
     }
 }
 
@@ -256,6 +264,7 @@ impl Shared {
             transaction.commit()?;
             Stored::open(database, self.file.clone(), layout, summary, Some(&before))
         };
+
         let mut stored = as_writer(|| guard(&self.file, commit))?;
         annotate(&mut stored);
 
@@ -269,7 +278,8 @@ impl Shared {
         let latest = self.latest();
         let is_space_low = self.is_space_low.get();
 
-        let is_idle = self.checkpoint_seen.swap(latest.checkpoint, Relaxed) == latest.checkpoint;
+        let seen_before = self.checkpoint_seen.swap(latest.checkpoint, Relaxed);
+        let is_idle = seen_before == latest.checkpoint;
         let has_work = latest.layout.fold.is_some() || latest.layout.is_fold_due(self.sizes, is_space_low);
         drop(latest);
         if !is_idle || !has_work {
@@ -299,25 +309,26 @@ fn guard<T>(file: &CheckedFile, code: impl FnOnce() -> Result<T>) -> Result<T, S
 
 #[cold]
 fn classify(file: &CheckedFile, error: redb::Error) -> StateError {
-    match (error, file.damage()) {
-        (redb::Error::DatabaseClosed, _) => Rejected::Closed.into(),
-        _ if file.is_closed() => Rejected::Closed.into(),
-        // After the first error, redb only says that there has been one.
-        (_, Some(what)) => Damaged(what.to_owned()).into(),
-        (redb::Error::Corrupted(what), None) => Damaged(what).into(),
-        (redb::Error::Io(error), None) if error.kind() == ErrorKind::InvalidData => {
-            Damaged(error.to_string()).into()
-        }
-        (redb::Error::Io(error), None) => error.into(),
+    let damage = file.damage();
+    if matches!(error, redb::Error::DatabaseClosed) || file.is_closed() {
+        return Rejected::Closed.into();
+    }
+
+    // After the first error, redb only says that there has been one.
+    if let Some(what) = damage {
+        return Damaged(what.to_owned()).into();
+    }
+
+    match error {
+        redb::Error::Corrupted(what) => Damaged(what).into(),
+        redb::Error::Io(error) if error.kind() == ErrorKind::InvalidData => Damaged(error.to_string()).into(),
+        redb::Error::Io(error) => error.into(),
         // Only this module creates tables.
-        (
-            error @ (redb::Error::TableDoesNotExist(_)
-            | redb::Error::TableTypeMismatch { .. }
-            | redb::Error::TableIsMultimap(_)
-            | redb::Error::TypeDefinitionChanged { .. }),
-            None,
-        ) => Damaged(error.to_string()).into(),
-        (error, None) => error.into(),
+        redb::Error::TableDoesNotExist(_)
+        | redb::Error::TableTypeMismatch { .. }
+        | redb::Error::TableIsMultimap(_)
+        | redb::Error::TypeDefinitionChanged { .. } => Damaged(error.to_string()).into(),
+        _ => error.into(),
     }
 }
 

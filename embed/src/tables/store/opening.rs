@@ -50,6 +50,7 @@ pub(super) fn open(
     sizes: Sizes,
 ) -> Result<(Database, Arc<CheckedFile>, Stored), StateError> {
     check_redb()?;
+
     let raw: Arc<dyn StorageBackend> = dir.open(FILE)?.into();
     if stamps::may_be_torn(&*raw)? {
         Inspection::open(raw.clone())?.verify_structure()?;
@@ -61,7 +62,8 @@ pub(super) fn open(
     let is_space_low = dir.space().is_some_and(|space| space.free < space.reserve());
     if layout.is_compaction_due(sizes, is_space_low) {
         let database = opened.database.as_mut().ok_or("the tables are closed")?;
-        match as_writer(|| guard(&opened.file, || Ok(database.compact()?))) {
+        let compacted = as_writer(|| guard(&opened.file, || Ok(database.compact()?)));
+        match compacted {
             Ok(_) => layout.peak_bytes = layout.bytes(),
             Err(error) if error.is::<Damaged>() => return Err(error),
             // The disk may be too full even for that. After an error, redb must be opened again.
@@ -73,7 +75,8 @@ pub(super) fn open(
     }
 
     let stored = opened.stored(layout, summary)?;
-    Ok((opened.database.take().ok_or("the tables are closed")?, opened.file.clone(), stored))
+    let database = opened.database.take().ok_or("the tables are closed")?;
+    Ok((database, opened.file.clone(), stored))
 }
 
 /// Reads all of the tables in the directory `state`, if it has any.
@@ -131,7 +134,9 @@ impl Opened {
         let create = || {
             Ok(Database::builder().set_cache_size(cache_bytes).create_with_backend(Handle(file.clone()))?)
         };
-        Ok(Self { database: Some(guard(&file, create)?), file })
+
+        let database = guard(&file, create)?;
+        Ok(Self { database: Some(database), file })
     }
 
     fn database(&self) -> Result<&Database, StateError> {
@@ -144,16 +149,19 @@ impl Opened {
 
         let decode = |bytes: Vec<u8>| Layout::decode(&bytes[..]).map_err(corrupted);
         let layout = guard(&self.file, || read_single(database, LAYOUT)?.map(decode).transpose())?;
-        if let Some(layout) = layout.filter(|layout| layout.checkpoint_sum == checkpoint.sum) {
+        if let Some(layout) = layout
+            && layout.checkpoint_sum == checkpoint.sum
+        {
             let summary = Summary::from_stored(checkpoint.hash, layout.live_bytes, &layout.tables);
             return Ok((layout, summary));
         }
 
-        // Release 0.1.2 has written the last checkpoint.
+        // The layout is missing or stale, so release 0.1.2 has written the last checkpoint. That release writes no runs.
         let summary = guard(&self.file, || count_rows(database))?;
         if checkpoint.may_have_runs || summary.hash != checkpoint.hash {
             return Err(Damaged("the rows do not belong to the checkpoint".into()).into());
         }
+
         let bytes = summary.bytes;
         Ok((Layout { live_bytes: bytes, base_bytes: bytes, peak_bytes: bytes, ..Layout::default() }, summary))
     }
@@ -196,7 +204,8 @@ impl Inspection {
         let database = database.as_mut().ok_or("the tables are closed")?;
 
         // After a crash, redb may have rebuilt its list of free pages, which is no damage.
-        guard(file, || Ok(database.check_integrity()?)).map(|_is_unchanged| ())
+        let _is_unchanged = guard(file, || Ok(database.check_integrity()?))?;
+        Ok(())
     }
 
     /// Reads every page that holds rows or steps.
@@ -221,14 +230,13 @@ fn check_redb() -> Result<(), StateError> {
     static FAILURE: OnceLock<Option<String>> = OnceLock::new();
 
     let failure = FAILURE.get_or_init(|| try_redb().err().map(|error| error.to_string()));
-    failure.as_ref().map_or(Ok(()), |why| {
-        Err(format!(
-            "tables cannot use this version of redb ({why}); run `cargo update redb --precise 4.6.0`"
-        )
+    let Some(why) = failure else { return Ok(()) };
+
+    Err(format!("tables cannot use this version of redb ({why}); run `cargo update redb --precise 4.6.0`")
         .into())
-    })
 }
 
+/// Commits a few rows to a file in memory, and verifies it.
 fn try_redb() -> Result<(), StateError> {
     let raw: Arc<dyn StorageBackend> = Arc::new(InMemoryBackend::new());
     let sizes = [1, 3000, 20_000];
@@ -243,6 +251,8 @@ fn try_redb() -> Result<(), StateError> {
 
     let mut inspection = Inspection::open(raw)?;
     inspection.verify_structure()?;
-    let is_complete = count_rows(inspection.0.database()?)?.bytes > sizes.iter().sum::<usize>() as u64;
+
+    let summary = count_rows(inspection.0.database()?)?;
+    let is_complete = summary.bytes > sizes.iter().sum::<usize>() as u64;
     if is_complete { Ok(()) } else { Err("it has lost a row".into()) }
 }

@@ -70,8 +70,11 @@ impl KeyHash {
     /// Returns the position of its word in a filter with `words`, and its bits there.
     fn place(self, words: usize) -> (usize, u64) {
         let word = (u128::from(self.0) * words as u128) >> 64;
+
+        // Six bits of `random` choose each of the key's six bits in the word.
         let random = scramble(self.0);
-        (word as usize, (0..6).fold(0, |bits, nth| bits | 1 << (random >> (6 * nth) & 63)))
+        let bits = (0..6).fold(0, |bits, nth| bits | 1 << (random >> (6 * nth) & 63));
+        (word as usize, bits)
     }
 }
 
@@ -88,7 +91,9 @@ impl Run {
             Some(run) => run.header.clone(),
             None => Arc::new(read_header(transaction, info.id)?),
         };
-        Ok(Self { info, header, blocks: transaction.open_table(TableDefinition::new(&name_of(info.id)))? })
+
+        let blocks = transaction.open_table(TableDefinition::new(&name_of(info.id)))?;
+        Ok(Self { info, header, blocks })
     }
 
     pub(super) fn delete(transaction: &WriteTransaction, id: u64) -> Result<()> {
@@ -110,14 +115,17 @@ impl Run {
 
     /// Returns a cursor at the first entry ahead of the gap before `from`.
     pub(in crate::tables) fn cursor(&self, from: &[u8], direction: Direction) -> Result<RunCursor> {
+        // A block is stored under its last key, so the first of these is the one that `from` belongs in.
         let mut later = self.blocks.range::<&[u8]>(from..)?;
         let block = later.next().transpose()?.map(|(_, block)| block);
         let position = block.as_ref().map_or(0, |block| Block(block.value()).count_before(from));
+
         if direction == Direction::Forward {
             return Ok(RunCursor::at(block, position, later));
         }
 
-        let mut cursor = RunCursor::at(block, position, self.blocks.range::<&[u8]>(..from)?);
+        let earlier = self.blocks.range::<&[u8]>(..from)?;
+        let mut cursor = RunCursor::at(block, position, earlier);
         cursor.advance(direction)?;
         Ok(cursor)
     }
@@ -140,15 +148,15 @@ fn read_header(transaction: &ReadTransaction, id: u64) -> Result<Header> {
 
 pub(in crate::tables) struct RunCursor {
     block: Option<AccessGuard<'static, &'static [u8]>>,
-    /// The current entry's position in the block, and where its key begins and ends and its row ends.
+    /// The current entry's position in the block.
     position: usize,
-    offsets: [usize; 3],
+    offsets: Offsets,
     ahead: ByteRange,
 }
 
 impl RunCursor {
     fn at(block: Option<AccessGuard<'static, &'static [u8]>>, position: usize, ahead: ByteRange) -> Self {
-        let mut cursor = Self { block, position, offsets: [0; 3], ahead };
+        let mut cursor = Self { block, position, offsets: Offsets::default(), ahead };
         cursor.locate();
         cursor
     }
@@ -156,8 +164,11 @@ impl RunCursor {
     #[inline]
     pub(in crate::tables) fn entry(&self) -> Option<Entry<'_>> {
         let block = self.block.as_ref()?.value();
-        let [start, middle, end] = self.offsets;
-        Some((&block[start..middle], Some(&block[middle..end]).filter(|row| !row.is_empty())))
+        let Offsets { key_start, row_start, row_end } = self.offsets;
+
+        let key = &block[key_start..row_start];
+        let row = &block[row_start..row_end];
+        Some((key, if row.is_empty() { None } else { Some(row) }))
     }
 
     pub(in crate::tables) fn advance(&mut self, direction: Direction) -> Result<()> {
@@ -185,6 +196,14 @@ impl RunCursor {
     }
 }
 
+/// Where an entry lies in its block. The key ends where the row starts.
+#[derive(Clone, Copy, Default)]
+struct Offsets {
+    key_start: usize,
+    row_start: usize,
+    row_end: usize,
+}
+
 /// Its methods panic if it is malformed, which counts as damage.
 #[derive(Clone, Copy)]
 struct Block<'a>(&'a [u8]);
@@ -198,14 +217,15 @@ impl Block<'_> {
         self.number_at(self.0.len() - NUMBER)
     }
 
-    fn offsets(self, position: usize) -> [usize; 3] {
+    fn offsets(self, position: usize) -> Offsets {
         let entries_end = self.0.len() - NUMBER * (self.len() + 1);
         let start_of = |position| {
             if position == self.len() { entries_end } else { self.number_at(entries_end + NUMBER * position) }
         };
 
         let key_start = start_of(position) + NUMBER;
-        [key_start, key_start + self.number_at(key_start - NUMBER), start_of(position + 1)]
+        let key_len = self.number_at(key_start - NUMBER);
+        Offsets { key_start, row_start: key_start + key_len, row_end: start_of(position + 1) }
     }
 
     /// Returns the number of entries whose keys are less than `key`.
@@ -213,8 +233,12 @@ impl Block<'_> {
         let mut range = 0..self.len();
         while !range.is_empty() {
             let middle = range.start.midpoint(range.end);
-            let [start, end, _] = self.offsets(middle);
-            range = if self.0[start..end] < *key { middle + 1..range.end } else { range.start..middle };
+            let Offsets { key_start, row_start, .. } = self.offsets(middle);
+            if self.0[key_start..row_start] < *key {
+                range.start = middle + 1;
+            } else {
+                range.end = middle;
+            }
         }
         range.start
     }
@@ -247,6 +271,7 @@ pub(super) fn write(
         info.removals += u64::from(row.is_none());
         block.add(key, row.unwrap_or_default(), &mut store)
     };
+
     while next(&mut add)? {}
     block.finish(&mut store)?;
     end.close()?;
@@ -272,8 +297,11 @@ impl BlockBuilder {
         row: &[u8],
         store: &mut impl FnMut(&[u8], &[u8]) -> Result<()>,
     ) -> Result<()> {
+        // The entry adds its key's length and its offset, and the block ends with a count. The key counts twice, because
+        // the block may be stored under it.
         let numbers = NUMBER * (self.offsets.len() + 3);
-        if self.bytes.len() + numbers + 2 * key.len() + row.len() > BLOCK_BYTES {
+        let size_with_entry = self.bytes.len() + numbers + 2 * key.len() + row.len();
+        if size_with_entry > BLOCK_BYTES {
             self.finish(store)?;
         }
 
@@ -292,6 +320,7 @@ impl BlockBuilder {
 
         let count = self.offsets.len() as u32;
         self.bytes.extend(self.offsets.drain(..).chain([count]).flat_map(u32::to_le_bytes));
+
         store(&self.last_key, &self.bytes)?;
         self.bytes.clear();
         Ok(())

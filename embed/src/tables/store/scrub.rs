@@ -20,10 +20,11 @@ const STEPS_PER_PASS: u32 = 5;
 pub(super) struct Scrub {
     next_page: u64,
     steps: u32,
-    /// The pages with wrong checksums in this pass, and in the last.
+    /// The pages with wrong checksums in this pass.
     suspects: BTreeSet<u64>,
+    /// Those of the last pass.
     judged: BTreeSet<u64>,
-    /// The damage that the latter amount to.
+    /// The damage that the `judged` pages amount to.
     damage: Option<String>,
 }
 
@@ -33,15 +34,19 @@ impl Shared {
         let mut scrub = self.scrub.lock().unwrap_or_else(PoisonError::into_inner);
 
         scrub.steps = scrub.steps.saturating_add(1);
-        if scrub.next_page == 0 && scrub.steps < STEPS_PER_PASS {
-            return Ok(scrub.damage.clone());
-        }
-        if scrub.next_page == 0 {
+        let is_between_passes = scrub.next_page == 0;
+        if is_between_passes {
+            if scrub.steps < STEPS_PER_PASS {
+                return Ok(scrub.damage.clone());
+            }
             scrub.steps = 0;
         }
 
         let count = self.file.page_count();
-        let pages = scrub.next_page.min(count)..(scrub.next_page + STEP_PAGES).min(count);
+        let start = scrub.next_page.min(count);
+        let end = (scrub.next_page + STEP_PAGES).min(count);
+        let pages = start..end;
+
         self.dir.evict(FILE, bytes_of(&pages));
         scrub.suspects.extend(self.file.wrong_pages(pages.clone()));
 
@@ -66,6 +71,7 @@ impl Shared {
         let count = self.file.page_count();
         suspects.retain(|page| *page < count && !self.file.wrong_pages(*page..*page + 1).is_empty());
 
+        // Damage may have gone with any page that is no longer suspect. Fewer harmless pages are still harmless.
         let is_judged =
             if scrub.damage.is_some() { suspects == scrub.judged } else { suspects.is_subset(&scrub.judged) };
         if is_judged {
@@ -73,7 +79,7 @@ impl Shared {
             return Ok(());
         }
 
-        // That keeps the pages of this commit from being reused, so writing can go on.
+        // Holding the latest commit keeps its pages from being reused, so writing can go on.
         let _pinned = self.latest();
         let inspection = Inspection::open(self.file.raw());
         drop(writing);

@@ -32,9 +32,12 @@ pub(super) fn last_position(file: &dyn StorageBackend) -> io::Result<u64> {
 }
 
 pub(super) fn may_be_torn(file: &dyn StorageBackend) -> io::Result<bool> {
-    Ok(first(file)? != read(file, last_position(file)?)?)
+    let first_counter = first(file)?;
+    let last_counter = read(file, last_position(file)?)?;
+    Ok(first_counter != last_counter)
 }
 
+/// Returns the counter at `offset`, or `None` if no intact stamp is there.
 fn read(file: &dyn StorageBackend, offset: u64) -> io::Result<Option<u64>> {
     if file.len()? < offset + BYTES as u64 {
         return Ok(None);
@@ -42,6 +45,7 @@ fn read(file: &dyn StorageBackend, offset: u64) -> io::Result<Option<u64>> {
 
     let mut stamp = [0; BYTES];
     file.read(offset, &mut stamp)?;
+
     let counter = stamp.first_chunk().map(|counter| u64::from_le_bytes(*counter));
     Ok(counter.filter(|counter| encode(*counter) == stamp))
 }

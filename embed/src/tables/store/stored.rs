@@ -77,13 +77,15 @@ impl Stored {
                 {
                     return Ok(row.map(Raw::from));
                 }
+
+                // A run's ranges hide the older rows, but not its own.
                 if run.cleared().covering(key).is_some() {
                     return Ok(None);
                 }
             }
 
-            let found = self.base.as_ref().map(|base| base.get(key)).transpose()?.flatten();
-            Ok(found.map(|row| row.value().into()))
+            let Some(base) = &self.base else { return Ok(None) };
+            Ok(base.get(key)?.map(|row| row.value().into()))
         })
     }
 
@@ -94,9 +96,13 @@ impl Stored {
 
     /// Returns the steps that have led to this state, in order.
     pub(in crate::tables) fn recent(&self) -> Result<Vec<Vec<u8>>, StateError> {
-        let Some(table) = self.recent.as_ref().filter(|_| self.layout.recent_bytes > 0) else {
+        let Some(table) = &self.recent else { return Ok(Vec::new()) };
+
+        let leads_to_this_state = self.layout.recent_bytes > 0;
+        if !leads_to_this_state {
             return Ok(Vec::new());
-        };
+        }
+
         self.guard(|| table.iter()?.map(|step| Ok(step?.1.value().to_vec())).collect())
     }
 
@@ -114,6 +120,7 @@ impl Stored {
     /// Runs code that reads the file.
     #[inline]
     pub(in crate::tables) fn guard<T>(&self, read: impl FnOnce() -> Result<T>) -> Result<T, StateError> {
+        // A damaged page unwinds past redb, so it is returned apart from redb's own errors.
         let read = || match as_reader(read) {
             Ok(result) => result.map(Ok),
             Err(page) => Ok(Err(page)),

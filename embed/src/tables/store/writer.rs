@@ -40,12 +40,16 @@ impl<'a> Writer<'a> {
         is_space_low: bool,
     ) -> Result<()> {
         let mut changes = layers.first().map(|first| Layer::clone(first)).unwrap_or_default();
-        layers.iter().skip(1).for_each(|layer| changes.absorb(layer));
+        for layer in layers.iter().skip(1) {
+            changes.absorb(layer);
+        }
 
         // A replay may pass the gate again, and the runs of its first pass would hide what it writes to the base.
         let has_runs = !self.layout.runs.is_empty();
-        if !(may_use_runs || has_runs) || self.layout.needs_no_run(size_of_layer(&changes)) {
-            return self.write_to_base(&changes);
+        let are_runs_allowed = may_use_runs || has_runs;
+        if !are_runs_allowed || self.layout.needs_no_run(size_of_layer(&changes)) {
+            self.write_to_base(&changes)?;
+            return Ok(());
         }
 
         self.append_new_rows(&mut changes)?;
@@ -55,10 +59,17 @@ impl<'a> Writer<'a> {
 
     fn write_to_base(&mut self, changes: &Layer) -> Result<()> {
         let mut base = self.base()?;
+
+        // The ranges go first, because a row in one of them was inserted after its removal.
         for (start, end) in changes.cleared.iter() {
-            base.clear(start, end, &mut { u64::MAX })?;
+            let mut unlimited = u64::MAX;
+            base.clear(start, end, &mut unlimited)?;
         }
-        changes.rows.iter().try_for_each(|(key, row)| base.write((key, row.as_deref())))
+
+        for (key, row) in &changes.rows {
+            base.write((key, row.as_deref()))?;
+        }
+        Ok(())
     }
 
     /// Moves the rows to the base that come after the last one of their table. They fill whole pages there.
@@ -73,12 +84,17 @@ impl<'a> Writer<'a> {
         let mut appended = Vec::new();
         let mut table: &[u8] = &[];
         let mut last_of_table = Vec::new();
+
         for (key, row) in &changes.rows {
-            if table.is_empty() || !key.starts_with(table) {
+            let is_next_table = table.is_empty() || !key.starts_with(table);
+            if is_next_table {
                 table = key::split(key).0;
                 last_of_table = base.last_key(table)?;
             }
-            if key[..] > *last_of_table && changes.cleared.covering(key).is_none() && is_in_no_run(key) {
+
+            // The base lies below all runs, including the one that these changes become. None of them may hide the row.
+            let is_after_last = key[..] > *last_of_table;
+            if is_after_last && changes.cleared.covering(key).is_none() && is_in_no_run(key) {
                 base.write((key, row.as_deref()))?;
                 appended.push(key.clone());
             }
@@ -95,6 +111,7 @@ impl<'a> Writer<'a> {
         if changes.rows.is_empty() && changes.cleared.is_empty() {
             return Ok(());
         }
+
         let count = self.layout.runs_to_merge(size_of_layer(changes), self.sizes);
         let merged = &self.before.runs[self.before.runs.len() - count..];
 
@@ -105,7 +122,11 @@ impl<'a> Writer<'a> {
         let sources = iter::once(Source::Layer(changes)).chain(merged.iter().rev().map(Source::Run));
         let mut merge = Merge::new(sources, &[], Direction::Forward)?;
         let info = run::write(self.transaction, self.layout.next_run, entries, &cleared, |add| {
-            if merge.advance(END)? { add(merge.entry()).map(|()| true) } else { Ok(false) }
+            let has_entry = merge.advance(END)?;
+            if has_entry {
+                add(merge.entry())?;
+            }
+            Ok(has_entry)
         })?;
 
         self.delete_runs(merged)?;
@@ -116,9 +137,13 @@ impl<'a> Writer<'a> {
 
     /// Continues the fold, or begins one if it is due. It rewrites about `budget` bytes of the base.
     pub(super) fn fold(&mut self, mut budget: u64, is_space_low: bool) -> Result<()> {
-        let begin = Fold { runs: self.layout.runs.len() as u32, ..Fold::default() };
-        let begin = self.layout.is_fold_due(self.sizes, is_space_low).then_some(begin);
-        let Some(mut fold) = self.layout.fold.take().or(begin) else { return Ok(()) };
+        let mut fold = match self.layout.fold.take() {
+            Some(unfinished) => unfinished,
+            None if self.layout.is_fold_due(self.sizes, is_space_low) => {
+                Fold { runs: self.layout.runs.len() as u32, ..Fold::default() }
+            }
+            None => return Ok(()),
+        };
         let runs = &self.before.runs[..fold.runs as usize];
 
         if !fold.has_cleared {
@@ -126,9 +151,13 @@ impl<'a> Writer<'a> {
             fold.has_cleared = stopped_at.is_none();
             fold.next = stopped_at.unwrap_or_default();
         }
+
         if fold.has_cleared {
-            let Some(stopped_at) = self.fold_entries(runs, &fold.next, budget)? else {
-                return self.delete_runs(runs);
+            let stopped_at = self.fold_entries(runs, &fold.next, budget)?;
+            let Some(stopped_at) = stopped_at else {
+                // The fold is complete.
+                self.delete_runs(runs)?;
+                return Ok(());
             };
             fold.next = stopped_at;
         }
@@ -137,18 +166,19 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Returns the key at which the budget has run out, if it has.
+    /// Removes the rows that `runs` have cleared from the base. Returns the key at which the budget has run out, if it has.
     fn fold_ranges(&mut self, runs: &[Run], from: &[u8], budget: &mut u64) -> Result<Option<Vec<u8>>> {
         let mut base = self.base()?;
         for (start, end) in cleared_by(runs).iter().filter(|(_, end)| end[..] > *from) {
-            if let Some(stopped_at) = base.clear(from.max(start), end, budget)? {
-                return Ok(Some(stopped_at));
+            let stopped_at = base.clear(from.max(start), end, budget)?;
+            if stopped_at.is_some() {
+                return Ok(stopped_at);
             }
         }
         Ok(None)
     }
 
-    /// Returns the key at which the budget has run out, if it has.
+    /// Writes the entries of `runs` to the base. Returns the key at which the budget has run out, if it has.
     fn fold_entries(&mut self, runs: &[Run], from: &[u8], mut budget: u64) -> Result<Option<Vec<u8>>> {
         // Each entry rewrites its share of the base, but no more than a page.
         let entries = runs.iter().map(|run| run.info.entries).sum::<u64>();
@@ -161,8 +191,10 @@ impl<'a> Writer<'a> {
             if budget == 0 {
                 return Ok(Some(key.to_vec()));
             }
+
             base.write((key, row))?;
-            budget = budget.saturating_sub(share.max(size_of_row(key, row.unwrap_or_default())));
+            let cost = share.max(size_of_row(key, row.unwrap_or_default()));
+            budget = budget.saturating_sub(cost);
         }
         Ok(None)
     }
@@ -185,6 +217,8 @@ impl<'a> Writer<'a> {
     /// Appends the steps since the last checkpoint to those in the file, and drops the oldest.
     pub(super) fn add_steps(&mut self, recent: Recent) -> Result<()> {
         let bytes = &mut self.layout.recent_bytes;
+
+        // The steps in the file are useless unless they lead up to the new ones.
         if recent.has_gap || *bytes == 0 {
             self.transaction.delete_table(RECENT)?;
             *bytes = 0;
@@ -198,8 +232,8 @@ impl<'a> Writer<'a> {
         }
 
         while steps.len()? > MAX_RECENT_STEPS as u64 || *bytes > MAX_RECENT_BYTES as u64 {
-            *bytes =
-                steps.pop_first()?.map_or(0, |(_, step)| bytes.saturating_sub(step.value().len() as u64));
+            let oldest = steps.pop_first()?;
+            *bytes = oldest.map_or(0, |(_, step)| bytes.saturating_sub(step.value().len() as u64));
         }
         Ok(())
     }
@@ -215,7 +249,9 @@ fn size_of_layer(layer: &Layer) -> u64 {
 
 fn cleared_by(runs: &[Run]) -> Ranges {
     let mut all = Ranges::default();
-    runs.iter().for_each(|run| all.add_all(run.cleared()));
+    for run in runs {
+        all.add_all(run.cleared());
+    }
     all
 }
 
@@ -252,7 +288,8 @@ impl Base<'_, '_> {
             *self.bytes = self.bytes.saturating_sub(size);
         }
 
-        self.rows.retain_in(start..stopped_at.as_deref().unwrap_or(end), |_, _| false)?;
+        let reached = stopped_at.as_deref().unwrap_or(end);
+        self.rows.retain_in(start..reached, |_, _| false)?;
         Ok(stopped_at)
     }
 
