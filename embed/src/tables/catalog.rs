@@ -60,13 +60,11 @@ pub(super) const fn size_of_row(key: &[u8], row: &[u8]) -> u64 {
 
 impl Summary {
     pub(super) fn from_stored(hash: u64, bytes: u64, tables: &[StoredTable]) -> Self {
-        let entry =
-            |table: &StoredTable| Entry { len: table.len, recorded: Recorded::new(table.types.clone()) };
-        Self {
-            hash,
-            bytes,
-            tables: Arc::new(tables.iter().map(|it| (it.name[..].into(), entry(it))).collect()),
-        }
+        let from_stored = |table: &StoredTable| {
+            let entry = Entry { len: table.len, recorded: Recorded::new(table.types.clone()) };
+            (table.name[..].into(), entry)
+        };
+        Self { hash, bytes, tables: Arc::new(tables.iter().map(from_stored).collect()) }
     }
 
     pub(super) fn to_stored(&self) -> Vec<StoredTable> {
@@ -97,21 +95,40 @@ impl Summary {
         if old.is_some() == new.is_some() {
             return;
         }
+
+        if new.is_some() {
+            self.count_added_row(key);
+        } else {
+            self.count_removed_row(key);
+        }
+    }
+
+    fn count_added_row(&mut self, key: &[u8]) {
         let (table, rest) = key::split(key);
         let tables = Arc::make_mut(&mut self.tables);
-        match (tables.get_mut(table), new) {
-            (Some(entry), Some(_)) => entry.len += 1,
-            (Some(Entry { len: 2.., .. }), None) => {
-                tables.get_mut(table).into_iter().for_each(|it| it.len -= 1);
-            }
-            // An empty table may get other types.
-            (_, None) => drop(tables.remove(table)),
-            (None, Some(_)) => {
-                let sample = (!index::is_index(table)).then(|| rest.to_vec());
-                let recorded = Recorded::new(Types { sample, ..Types::default() });
-                tables.insert(table.into(), Entry { len: 1, recorded });
-            }
+        if let Some(entry) = tables.get_mut(table) {
+            entry.len += 1;
+            return;
         }
+
+        // Until the table's types are recorded, this key is all that a definition can be checked against.
+        let sample = (!index::is_index(table)).then(|| rest.to_vec());
+        let recorded = Recorded::new(Types { sample, ..Types::default() });
+        tables.insert(table.into(), Entry { len: 1, recorded });
+    }
+
+    fn count_removed_row(&mut self, key: &[u8]) {
+        let (table, _) = key::split(key);
+        let tables = Arc::make_mut(&mut self.tables);
+        if let Some(entry) = tables.get_mut(table)
+            && entry.len > 1
+        {
+            entry.len -= 1;
+            return;
+        }
+
+        // An empty table may get other types.
+        tables.remove(table);
     }
 
     /// Checks that the table's rows can have the types of `describe`. With `keys_only`, their values do not matter.
@@ -140,7 +157,11 @@ impl Summary {
     pub(super) fn first_misfit(&self, other: &Self) -> Option<(&Raw, String)> {
         self.tables.iter().find_map(|(name, entry)| {
             let recorded = &entry.recorded.types;
-            let theirs = Some(&other.tables.get(name)?.recorded.types).filter(|theirs| theirs.are_known)?;
+            let theirs = &other.tables.get(name)?.recorded.types;
+            if !theirs.are_known {
+                return None;
+            }
+
             let why = recorded.check_keys(theirs).and_then(|()| recorded.check_values(theirs)).err()?;
             Some((name, why))
         })
@@ -225,16 +246,20 @@ impl Types {
     }
 
     fn check_keys(&self, own: &Self) -> Result<(), String> {
-        match &self.sample {
-            _ if self.are_known && self.is_unique != own.is_unique => {
-                Err(format!("it was created as {}unique", if self.is_unique { "" } else { "not " }))
+        if self.are_known {
+            if self.is_unique != own.is_unique {
+                return Err(format!("it was created as {}unique", if self.is_unique { "" } else { "not " }));
             }
-            _ if self.are_known => parts::check_fit(&self.key, &own.key),
-            Some(key) if parts::print(&own.key, key).is_none() => {
-                Err(format!("its keys are not {}", parts::type_name(&own.key)))
-            }
-            Some(_) | None => Ok(()),
+            return parts::check_fit(&self.key, &own.key);
         }
+
+        // Release 0.1.2 has recorded no types, so only one key can be checked.
+        if let Some(key) = &self.sample
+            && parts::print(&own.key, key).is_none()
+        {
+            return Err(format!("its keys are not {}", parts::type_name(&own.key)));
+        }
+        Ok(())
     }
 
     fn check_values(&self, own: &Self) -> Result<(), String> {
@@ -277,9 +302,8 @@ impl Memo {
     }
 
     fn insert(&self, describe: Describe) {
-        self.0
-            .iter()
-            .find(|slot| slot.load(Relaxed) == 0)
-            .inspect(|slot| slot.store(describe as usize, Relaxed));
+        if let Some(free) = self.0.iter().find(|slot| slot.load(Relaxed) == 0) {
+            free.store(describe as usize, Relaxed);
+        }
     }
 }

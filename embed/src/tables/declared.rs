@@ -38,19 +38,25 @@ impl Declared {
 /// Checks the names, the recorded types and the indexes, and either all rows or a sample.
 pub(super) fn check(view: &View, all_rows: bool) -> Result<(), StateError> {
     let declared = view.declared.unwrap_or_default();
+    let limit = if all_rows { usize::MAX } else { SAMPLE_ROWS };
+
     for (position, table) in declared.schemas().enumerate() {
-        if declared.schemas().take(position).any(|earlier| earlier.name == table.name) {
+        let is_duplicate = declared.schemas().take(position).any(|earlier| earlier.name == table.name);
+        if is_duplicate {
             return Err(misfit(format_args!("`TABLES` has two tables with the name `{}`", table.name)));
         }
-        check_table(view, table, if all_rows { usize::MAX } else { SAMPLE_ROWS })?;
+        check_table(view, table, limit)?;
     }
+
     check_none_omitted(view)
 }
 
 /// Checks only that the tables have the declared indexes, which holds before a migration too.
 pub(super) fn check_indexes(view: &View) -> Result<(), StateError> {
-    let mut tables = view.declared.unwrap_or_default().schemas();
-    tables.try_for_each(|table| view.check_indexes(table, &table.prefix()))
+    for table in view.declared.unwrap_or_default().schemas() {
+        view.check_indexes(table, &table.prefix())?;
+    }
+    Ok(())
 }
 
 /// Checks a row that was just written with the definition `used`.
@@ -74,11 +80,13 @@ pub(super) fn check_written(view: &View, used: &Schema, key: &[u8], row: &[u8]) 
 
 /// Returns the declaration if the tables must match it. Until the switch, they are those of the previous release.
 fn in_force(view: &View) -> Option<Declared> {
-    let is_switched = |declared: &Declared| view.version == Some(declared.version) && !view.is_migrating;
-    view.declared.filter(|declared| !declared.tables.is_empty()).filter(is_switched)
+    let declared = view.declared?;
+    let declares_tables = !declared.tables.is_empty();
+    let is_switched = view.version == Some(declared.version) && !view.is_migrating;
+    (declares_tables && is_switched).then_some(declared)
 }
 
-/// A table that a release has renamed would read as empty.
+/// Checks that all stored tables are declared. Otherwise one that a release has renamed would read as empty.
 fn check_none_omitted(view: &View) -> Result<(), StateError> {
     let Some(declared) = in_force(view) else { return Ok(()) };
     let mut stored = view.summary.names_from(&[]).filter(|name| !is_index(name) && !remembered::is_own(name));
@@ -92,6 +100,7 @@ fn check_none_omitted(view: &View) -> Result<(), StateError> {
     }
 }
 
+/// Checks the definition, and up to `limit` rows at each end of the table.
 fn check_table(view: &View, table: &Schema, limit: usize) -> Result<(), StateError> {
     check_definition(view, table)?;
 
@@ -116,6 +125,7 @@ fn check_row(view: &View, table: &Schema, key: &[u8], row: &[u8]) -> Result<(), 
     if !(table.is_own_key)(key) {
         return Err(view.misfit_row(key, "its key cannot be decoded"));
     }
+
     (table.check_row)(key, row).map_err(|why| view.misfit_row(key, &why))?;
     view.check_entries(table, key, row)
 }

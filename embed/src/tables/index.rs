@@ -203,6 +203,7 @@ impl View {
             |why: &str| misfit(format_args!("the index `{name}` of the table `{}` {why}", table.name));
 
         self.check_table(table, &table.prefix())?;
+
         let listed = table.indexes().find(|listed| listed.definition().name == name);
         let listed = listed.ok_or_else(|| unusable("is not in its definition. Add it with `indexed_by`"))?;
         if !listed.definition().exists_at(self.version) {
@@ -224,8 +225,10 @@ impl View {
                 misfit(format_args!("the index `{}` of the table `{}` {why}", index.name, table.name))
             };
 
+            // A migration builds and drops only the indexes of declared tables.
+            let depends_on_version = index.since > 1 || index.until.is_some();
             let is_declared = || self.declared.is_none_or(|declared| declared.find(table.name).is_some());
-            if (index.since > 1 || index.until.is_some()) && !is_declared() {
+            if depends_on_version && !is_declared() {
                 return Err(wrong("has `since` or `until`, so the table must be listed in `TABLES`"));
             }
             if !index.exists_at(self.version) {
@@ -236,25 +239,31 @@ impl View {
             if expected.contains(&prefix) {
                 return Err(wrong("is defined twice"));
             }
-            if self.summary.len(&prefix) != self.summary.len(name) {
+
+            let is_complete = self.summary.len(&prefix) == self.summary.len(name);
+            if !is_complete {
                 return Err(wrong("has not been built. Raise `VERSION`, and give that to `Index::since`"));
             }
+
             let fits = self.summary.check_types(&prefix, index.describe, true);
             fits.map_err(|why| wrong(&format!("differs: {why}. Add an index with another name")))?;
             expected.push(prefix);
         }
 
+        // A write with this definition would not update any other index.
         let of_indexes = prefix_of_indexes(name);
-        let unknown =
-            self.summary.names_from(&of_indexes).find(|stored| !expected.iter().any(|it| **it == stored[..]));
-        unknown.map_or(Ok(()), |stored| {
-            Err(misfit(format_args!(
-                "the definition of the table `{}` lacks its index `{}` at this version. Drop an index with `Index::until`, \
-                 and keep its `since`",
-                table.name,
-                readable_name(stored)
-            )))
-        })
+        for stored in self.summary.names_from(&of_indexes) {
+            let is_expected = expected.iter().any(|prefix| **prefix == stored[..]);
+            if !is_expected {
+                return Err(misfit(format_args!(
+                    "the definition of the table `{}` lacks its index `{}` at this version. Drop an index with \
+                     `Index::until`, and keep its `since`",
+                    table.name,
+                    readable_name(stored)
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Checks that the indexes have the entries of this row.
@@ -326,7 +335,9 @@ impl Tx {
                 let stored = self.row(&old.key)?.ok_or_else(|| self.changed_function(index, key))?;
                 self.change_row(old.key.into(), Some(stored), None, row::encoded_len);
             }
-            new.map(|new| self.add_entry(table, index.definition(), &new)).transpose()?;
+            if let Some(new) = new {
+                self.add_entry(table, index.definition(), &new)?;
+            }
         }
         Ok(())
     }
@@ -343,12 +354,16 @@ impl Tx {
         self.drop_indexes(&name, &kept)?;
 
         for index in missing {
+            // A scan cannot stay open across a write, so the entries are collected first.
             let mut entries = Vec::new();
             let mut rows = RawScan::of_prefix(self, name.clone());
             while let Some((key, row)) = rows.next()? {
                 entries.push(self.entry(table, index, key, row)?);
             }
-            entries.into_iter().try_for_each(|entry| self.add_entry(table, index.definition(), &entry))?;
+
+            for entry in entries {
+                self.add_entry(table, index.definition(), &entry)?;
+            }
         }
         Ok(())
     }
@@ -356,8 +371,11 @@ impl Tx {
     /// Removes the entries of all indexes of the table `name`, except of the `kept` ones.
     pub(super) fn drop_indexes(&mut self, name: &[u8], kept: &[Vec<u8>]) -> Result<(), StateError> {
         let stored: Vec<Raw> = self.summary.names_from(&prefix_of_indexes(name)).cloned().collect();
-        for index in stored.iter().filter(|index| !kept.iter().any(|it| **it == index[..])) {
-            self.remove_rows((index.to_vec(), key::successor(index)), row::encoded_len)?;
+        for index in &stored {
+            let is_kept = kept.iter().any(|prefix| **prefix == index[..]);
+            if !is_kept {
+                self.remove_rows((index.to_vec(), key::successor(index)), row::encoded_len)?;
+            }
         }
         Ok(())
     }
@@ -366,10 +384,9 @@ impl Tx {
         let (with_value, row_key) = entry.key.split_at(entry.value_end);
         let (name, value) = key::split(with_value);
 
-        if index.is_unique
-            && !entry.is_absent
-            && RawScan::of_prefix(self, with_value.to_vec()).next()?.is_some()
-        {
+        // Any number of rows may have `None` in a unique index.
+        let must_be_unique = index.is_unique && !entry.is_absent;
+        if must_be_unique && RawScan::of_prefix(self, with_value.to_vec()).next()?.is_some() {
             let what = printable(format_args!(
                 "the table `{}` already has a row whose `{}` is {}",
                 table.name,

@@ -55,7 +55,8 @@ pub(super) fn encoded_len(row: &[u8]) -> u64 {
     encoded_value(row).len() as u64
 }
 
-/// The row has another order of a hash map, or comes from a release with other fields.
+/// Checks a value that does not encode as its row does. The row has another order of a hash map, or comes from a release
+/// with other fields.
 fn check_nothing_lost<V: Serialize + DeserializeOwned>(
     value: &V,
     key: &[u8],
@@ -67,14 +68,17 @@ fn check_nothing_lost<V: Serialize + DeserializeOwned>(
     }
 
     let again = codec::encode(value).map_err(|error| error.to_string())?;
-    match lost_value(encoded_value(row), &again) {
-        // The hash leaves out the fields that are empty or have their default variant. Those may come and go.
-        Some(path) if !has_hash(RowHasher::default().hash(value, &again, true)) => Err(format!(
-            "{} would be lost or altered. Keep its type, and its stored name with `#[serde(rename)]`",
-            codec::subject(&path)
-        )),
-        Some(_) | None => Ok(()),
+    let Some(path) = lost_value(encoded_value(row), &again) else { return Ok(()) };
+
+    // The hash leaves out the fields that are empty or have their default variant. Those may come and go.
+    if has_hash(RowHasher::default().hash(value, &again, true)) {
+        return Ok(());
     }
+
+    Err(format!(
+        "{} would be lost or altered. Keep its type, and its stored name with `#[serde(rename)]`",
+        codec::subject(&path)
+    ))
 }
 
 #[cold]

@@ -176,7 +176,9 @@ macro_rules! strings {
             fn encode(&self, out: &mut Vec<u8>) {
                 for &byte in AsRef::<[u8]>::as_ref(self) {
                     out.push(byte);
-                    out.extend((byte == 0).then_some(0xff));
+                    if byte == 0 {
+                        out.push(0xff);
+                    }
                 }
                 out.extend([0, 0]);
             }
@@ -191,8 +193,12 @@ impl Decode for Vec<u8> {
         let mut string = Self::new();
         loop {
             let byte = *bytes.split_off_first()?;
-            if byte == 0 && *bytes.split_off_first()? == 0 {
-                return Some(string);
+            if byte == 0 {
+                // A second zero ends the string. Otherwise, this is the 0xff after a zero within it.
+                let next = *bytes.split_off_first()?;
+                if next == 0 {
+                    return Some(string);
+                }
             }
             string.push(byte);
         }
@@ -218,7 +224,9 @@ impl<K, T: AsKey<K>> AsKey<Option<K>> for Option<T> {}
 impl<T: Encode> Encode for Option<T> {
     fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.is_some().into());
-        self.as_ref().inspect(|key| key.encode(out));
+        if let Some(key) = self {
+            key.encode(out);
+        }
     }
 
     fn is_absent_key(&self) -> bool {
@@ -228,7 +236,8 @@ impl<T: Encode> Encode for Option<T> {
 
 impl<K: Decode> Decode for Option<K> {
     fn decode(bytes: &mut &[u8]) -> Option<Self> {
-        if bool::decode(bytes)? { K::decode(bytes).map(Some) } else { Some(None) }
+        let is_some = bool::decode(bytes)?;
+        if is_some { K::decode(bytes).map(Some) } else { Some(None) }
     }
 
     fn describe(out: &mut Vec<Part>) {
@@ -268,14 +277,19 @@ impl Encode for SystemTime {
             Ok(after) => after.as_nanos().cast_signed(),
             Err(before) => -before.duration().as_nanos().cast_signed(),
         };
+
+        // The seconds are rounded down, so the nanoseconds count forward before the epoch too.
         let second = i128::from(NANOS_PER_SECOND);
-        (nanos.div_euclid(second) as i64, nanos.rem_euclid(second) as u32).encode(out);
+        let seconds = nanos.div_euclid(second) as i64;
+        let subsec_nanos = nanos.rem_euclid(second) as u32;
+        (seconds, subsec_nanos).encode(out);
     }
 }
 
 impl Decode for SystemTime {
     fn decode(bytes: &mut &[u8]) -> Option<Self> {
         let (seconds, nanos) = <(i64, u32)>::decode(bytes)?;
+
         let distance = Duration::from_secs(seconds.unsigned_abs());
         let whole = if seconds < 0 {
             Self::UNIX_EPOCH.checked_sub(distance)

@@ -54,7 +54,11 @@ impl Part {
     pub fn add_field<K: Decode>(name: &str, out: &mut Vec<Self>) {
         let first = out.len();
         K::describe(out);
-        if let Some(part) = out.get_mut(first).filter(|_| !name.is_empty()) {
+
+        // The field of a newtype has no name.
+        if !name.is_empty()
+            && let Some(part) = out.get_mut(first)
+        {
             part.label =
                 if part.label.is_empty() { name.to_owned() } else { format!("{name}.{}", part.label) };
         }
@@ -63,23 +67,39 @@ impl Part {
     /// Takes this part from the front of `bytes`, and prints it.
     fn print(&self, bytes: &mut &[u8], out: &mut String) -> Option<()> {
         match self.kind() {
-            Kind::Text => write!(out, "{:?}", String::from_utf8_lossy(&Vec::decode(bytes)?)).ok(),
-            Kind::Enum => self.parts.get(usize::from(u8::decode(bytes)?))?.print(bytes, out),
+            Kind::Text => {
+                let text = Vec::decode(bytes)?;
+                write!(out, "{:?}", String::from_utf8_lossy(&text)).ok()
+            }
+            Kind::Enum => {
+                let position = u8::decode(bytes)?;
+                let variant = self.parts.get(usize::from(position))?;
+                variant.print(bytes, out)
+            }
             Kind::Variant if self.parts.is_empty() => out.write_str(&self.label).ok(),
-            Kind::Variant => write!(out, "{}({})", self.label, print_front(&self.parts, bytes)?).ok(),
+            Kind::Variant => {
+                let contents = print_front(&self.parts, bytes)?;
+                write!(out, "{}({contents})", self.label).ok()
+            }
             Kind::Unsigned | Kind::Signed => {
                 let digits = bytes.split_off(..self.width as usize)?;
-                if !self.name.starts_with(['u', 'i']) {
-                    return digits.iter().try_for_each(|byte| write!(out, "{byte:02x}")).ok();
-                }
-
-                let number = digits.iter().fold(0, |number, byte| number << 8 | u128::from(*byte));
-                let sign_bit = 1_u128.checked_shl((8 * self.width).checked_sub(1)?)?;
-                match self.kind() {
-                    Kind::Signed => write!(out, "{}", number.wrapping_sub(sign_bit).cast_signed()).ok(),
-                    _ => write!(out, "{number}").ok(),
-                }
+                self.print_number(digits, out)
             }
+        }
+    }
+
+    /// Prints an integer in decimal, and a `bool`, an array or a UUID in hexadecimal.
+    fn print_number(&self, digits: &[u8], out: &mut String) -> Option<()> {
+        let is_integer = self.name.starts_with(['u', 'i']);
+        if !is_integer {
+            return digits.iter().try_for_each(|byte| write!(out, "{byte:02x}")).ok();
+        }
+
+        let number = digits.iter().fold(0, |number, byte| number << 8 | u128::from(*byte));
+        let sign_bit = 1_u128.checked_shl((8 * self.width).checked_sub(1)?)?;
+        match self.kind() {
+            Kind::Signed => write!(out, "{}", number.wrapping_sub(sign_bit).cast_signed()).ok(),
+            _ => write!(out, "{number}").ok(),
         }
     }
 }
@@ -137,9 +157,9 @@ pub(in crate::tables) fn check_fit(stored: &[Part], own: &[Part]) -> Result<(), 
 /// Only the position of a field or a variant is stored. It may get another name, but not another position.
 fn check_positions(stored: &[Part], own: &[Part], noun: &str) -> Result<(), String> {
     for (position, Part { label, .. }) in own.iter().enumerate() {
-        let former = stored.iter().position(|part| part.label == *label);
+        let is_stored = stored.iter().any(|part| part.label == *label);
         let is_in_place = stored.get(position).is_some_and(|part| part.label == *label);
-        if !label.is_empty() && former.is_some() && !is_in_place {
+        if !label.is_empty() && is_stored && !is_in_place {
             return Err(format!("the {noun} `{label}` of its keys has moved to another position"));
         }
     }
