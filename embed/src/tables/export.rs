@@ -27,13 +27,18 @@ pub(super) fn export(view: &View, with_types: bool, out: &mut dyn Write) -> Resu
     out.write_all(HEADER)?;
     for_each_row(view, |key, row| write_row(key, row, out))?;
 
-    for table in view.summary.to_stored().into_iter().filter(|table| with_types && table.types.are_known) {
-        let row = [&0_u64.to_le_bytes()[..], &table.types.encode_to_vec()].concat();
-        write_row(&[&[TYPES], &table.name[..]].concat(), &row, out)?;
+    for table in view.summary.to_stored() {
+        if with_types && table.types.are_known {
+            let key = [&[TYPES], &table.name[..]].concat();
+            let row = [&0_u64.to_le_bytes()[..], &table.types.encode_to_vec()].concat();
+            write_row(&key, &row, out)?;
+        }
     }
 
+    // An empty key ends the rows.
     out.write_all(&[0; 4])?;
-    Ok(out.write_all(&view.summary.hash.to_le_bytes())?)
+    out.write_all(&view.summary.hash.to_le_bytes())?;
+    Ok(())
 }
 
 /// Reads all rows, and checks that they add up to the state's hash.
@@ -64,7 +69,8 @@ fn write_row(key: &[u8], row: &[u8], out: &mut dyn Write) -> Result<(), StateErr
 
 pub(super) fn read_header(from: &mut dyn BufRead) -> Result<(), StateError> {
     let mut header = [0; HEADER.len()];
-    if from.read_exact(&mut header).is_err() || header != *HEADER {
+    let is_complete = from.read_exact(&mut header).is_ok();
+    if !is_complete || header != *HEADER {
         return Err(
             "it holds no tables in a known format; run the release that wrote it, or a later one".into()
         );
@@ -77,12 +83,16 @@ pub(super) fn import(from: &mut dyn BufRead, file: &TableFile) -> Result<(), Sta
     let mut read_row = |key: &mut Vec<u8>, row: &mut Vec<u8>, summary: &mut Summary| loop {
         read_part(from, key)?;
         if key.is_empty() {
-            return check_hash(from, summary).map(|()| false);
+            check_hash(from, summary)?;
+            return Ok(false);
         }
 
         read_part(from, row)?;
         let Some(table) = key.strip_prefix(&[TYPES]) else { return Ok(true) };
-        summary.set_types(table, Types::decode(row::encoded_value(row)).map_err(io::Error::other)?);
+
+        // This row holds the types of a table. It goes into the summary, and not into the base.
+        let types = Types::decode(row::encoded_value(row)).map_err(io::Error::other)?;
+        summary.set_types(table, types);
     };
     file.load(&mut read_row)
 }
@@ -90,11 +100,11 @@ pub(super) fn import(from: &mut dyn BufRead, file: &TableFile) -> Result<(), Sta
 fn check_hash(from: &mut dyn BufRead, summary: &Summary) -> io::Result<()> {
     let mut expected = [0; 8];
     from.read_exact(&mut expected)?;
-    if summary.hash.to_le_bytes() == expected {
-        Ok(())
-    } else {
-        Err(io::Error::other("its rows do not add up to its hash"))
+
+    if summary.hash.to_le_bytes() != expected {
+        return Err(io::Error::other("its rows do not add up to its hash"));
     }
+    Ok(())
 }
 
 /// Allocates only as much as the input holds, whatever a damaged length says.
@@ -107,7 +117,11 @@ fn read_part(from: &mut dyn BufRead, part: &mut Vec<u8>) -> io::Result<()> {
     if let Some(buffered) = from.fill_buf()?.get(..length) {
         part.extend_from_slice(buffered);
         from.consume(length);
-    } else if from.take(length as u64).read_to_end(part)? != length {
+        return Ok(());
+    }
+
+    let read = from.take(length as u64).read_to_end(part)?;
+    if read != length {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(())

@@ -18,8 +18,11 @@ pub(super) struct Layer {
 impl Layer {
     /// Returns `None` if this layer has not changed the row of `key`.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<&Raw>> {
-        let changed = self.rows.get(key).map(Option::as_ref);
-        changed.or_else(|| self.cleared.covering(key).map(|_| None))
+        match self.rows.get(key) {
+            Some(row) => Some(row.as_ref()),
+            None if self.cleared.covering(key).is_some() => Some(None),
+            None => None,
+        }
     }
 
     /// Adds the changes of the layer above this one.
@@ -28,6 +31,7 @@ impl Layer {
             self.take_rows(start, end);
             self.cleared.add(start.clone(), end.clone());
         }
+
         self.rows.extend(newer.rows.iter().map(|(key, row)| (key.clone(), row.clone())));
     }
 
@@ -35,6 +39,7 @@ impl Layer {
     pub(super) fn take_rows(&mut self, start: &[u8], end: &[u8]) -> Vec<Change> {
         let range = self.rows.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)));
         let taken: Vec<Change> = range.map(|(key, row)| (key.clone(), row.clone())).collect();
+
         for (key, _) in &taken {
             self.rows.remove(key);
         }
@@ -46,8 +51,13 @@ impl Layer {
 #[derive(Clone, Default)]
 pub(super) struct Ranges(BTreeMap<Raw, Raw>);
 
-/// What [`Ranges::add`] has done: the start of the new range, and those that it includes.
-pub(super) struct Added(Raw, Vec<(Raw, Raw)>);
+/// What [`Ranges::add`] has done, so that it can be undone.
+pub(super) struct Added {
+    /// The start of the new range.
+    start: Raw,
+    /// The earlier ranges that it includes.
+    joined: Vec<(Raw, Raw)>,
+}
 
 impl Ranges {
     pub(super) fn is_empty(&self) -> bool {
@@ -62,18 +72,22 @@ impl Ranges {
         self.last_from(key).filter(|(_, end)| key < &end[..])
     }
 
+    /// Adds a range, and joins it with all that it overlaps or touches.
     pub(super) fn add(&mut self, mut start: Raw, mut end: Raw) -> Added {
         let mut joined = Vec::new();
-        while let Some((other_start, other_end)) = self.last_from(&end).filter(|(_, other)| **other >= start)
+        while let Some((other_start, other_end)) = self.last_from(&end)
+            && *other_end >= start
         {
             start = start.min(other_start.clone());
             end = end.max(other_end.clone());
+
             let other_start = other_start.clone();
-            joined.extend(self.0.remove_entry(&other_start));
+            let other = self.0.remove_entry(&other_start);
+            joined.extend(other);
         }
 
         self.0.insert(start.clone(), end);
-        Added(start, joined)
+        Added { start, joined }
     }
 
     pub(super) fn add_all(&mut self, other: &Self) {
@@ -82,7 +96,7 @@ impl Ranges {
         }
     }
 
-    pub(super) fn undo(&mut self, Added(start, joined): Added) {
+    pub(super) fn undo(&mut self, Added { start, joined }: Added) {
         self.0.remove(&start);
         self.0.extend(joined);
     }

@@ -34,6 +34,14 @@ impl Direction {
         }
     }
 
+    /// Returns whether `key` lies ahead of the gap before `limit`.
+    fn is_beyond(self, key: &[u8], limit: &[u8]) -> bool {
+        match self {
+            Self::Forward => key >= limit,
+            Self::Backward => key < limit,
+        }
+    }
+
     /// Compares two keys by which of them comes first.
     fn compare(self, a: &[u8], b: &[u8]) -> Ordering {
         match self {
@@ -84,8 +92,14 @@ impl<'a> Merge<'a> {
             Self { cursors: Vec::new(), queue: Vec::new(), cleared: Vec::new(), direction, key: Vec::new() };
 
         for (position, source) in sources.enumerate() {
-            merge.cursors.push((source, Cursor::open(source, from, direction)?));
-            merge.cleared.extend(source.cleared().filter(|it| !it.is_empty()).map(|it| (position, it)));
+            let cursor = Cursor::open(source, from, direction)?;
+            merge.cursors.push((source, cursor));
+
+            if let Some(cleared) = source.cleared()
+                && !cleared.is_empty()
+            {
+                merge.cleared.push((position, cleared));
+            }
             merge.enqueue(position);
         }
         Ok(merge)
@@ -95,13 +109,15 @@ impl<'a> Merge<'a> {
     pub(super) fn advance(&mut self, limit: &[u8]) -> Result<bool> {
         while let Some(&position) = self.queue.last() {
             let (source, cursor) = &mut self.cursors[position];
-            let key = cursor.entry().unwrap_or_default().0;
+            let (key, _) = cursor.entry().unwrap_or_default();
 
             if key == self.key {
+                // This is the entry that was found last, or an older one of its key.
                 cursor.advance(self.direction)?;
-            } else if (key >= limit) == (self.direction == Direction::Forward) {
+            } else if self.direction.is_beyond(key, limit) {
                 break;
             } else if let Some((start, end)) = hiding(&self.cleared, position, key) {
+                // All entries of this source in that range are hidden, so skip them at once.
                 let beyond = if self.direction == Direction::Forward { end } else { start };
                 *cursor = Cursor::open(*source, beyond, self.direction)?;
             } else {
@@ -120,14 +136,17 @@ impl<'a> Merge<'a> {
         self.queue.last().and_then(|position| self.cursors[*position].1.entry()).unwrap_or_default()
     }
 
+    /// Puts a cursor into the queue, unless it has ended. Of two with the same key, the newer source has its turn first.
     fn enqueue(&mut self, position: usize) {
         let key_at = |position: usize| self.cursors[position].1.entry().map(|(key, _)| key);
         let Some(key) = key_at(position) else { return };
 
-        // Most entries come from the same few sources, so the search begins at the front.
         let comes_later = |other: &usize| {
-            self.direction.compare(key_at(*other).unwrap_or_default(), key).then(other.cmp(&position)).is_gt()
+            let other_key = key_at(*other).unwrap_or_default();
+            self.direction.compare(other_key, key).then(other.cmp(&position)).is_gt()
         };
+
+        // Most entries come from the same few sources, so the search begins with the cursor that is next.
         let place = self.queue.iter().rposition(comes_later).map_or(0, |later| later + 1);
         self.queue.insert(place, position);
     }
@@ -142,27 +161,32 @@ type Bytes = AccessGuard<'static, &'static [u8]>;
 
 /// The current entry of a source, and those that lie ahead.
 enum Cursor<'a> {
-    Layer(Option<(&'a Raw, &'a Option<Raw>)>, btree_map::Range<'a, Raw, Option<Raw>>),
+    Layer { current: Option<(&'a Raw, &'a Option<Raw>)>, ahead: btree_map::Range<'a, Raw, Option<Raw>> },
     Run(RunCursor),
-    Base(Option<(Bytes, Bytes)>, ByteRange),
+    Base { current: Option<(Bytes, Bytes)>, ahead: ByteRange },
 }
 
 impl<'a> Cursor<'a> {
     fn open(source: Source<'a>, from: &[u8], direction: Direction) -> Result<Self> {
         let mut cursor = match source {
-            Source::Layer(layer) => Self::Layer(None, layer.rows.range::<[u8], _>(direction.ahead_of(from))),
+            Source::Layer(layer) => {
+                Self::Layer { current: None, ahead: layer.rows.range::<[u8], _>(direction.ahead_of(from)) }
+            }
             Source::Run(run) => return run.cursor(from, direction).map(Self::Run),
-            Source::Base(base) => Self::Base(None, base.range::<&[u8]>(direction.ahead_of(from))?),
+            Source::Base(base) => {
+                Self::Base { current: None, ahead: base.range::<&[u8]>(direction.ahead_of(from))? }
+            }
         };
+
         cursor.advance(direction)?;
         Ok(cursor)
     }
 
     fn advance(&mut self, direction: Direction) -> Result<()> {
         match self {
-            Self::Layer(current, ahead) => *current = direction.take(ahead),
+            Self::Layer { current, ahead } => *current = direction.take(ahead),
             Self::Run(cursor) => cursor.advance(direction)?,
-            Self::Base(current, ahead) => *current = direction.take(ahead).transpose()?,
+            Self::Base { current, ahead } => *current = direction.take(ahead).transpose()?,
         }
         Ok(())
     }
@@ -170,9 +194,9 @@ impl<'a> Cursor<'a> {
     #[inline]
     fn entry(&self) -> Option<Entry<'_>> {
         match self {
-            Self::Layer(current, _) => current.map(|(key, row)| (&key[..], row.as_deref())),
+            Self::Layer { current, .. } => current.map(|(key, row)| (&key[..], row.as_deref())),
             Self::Run(cursor) => cursor.entry(),
-            Self::Base(current, _) => current.as_ref().map(|(key, row)| (key.value(), Some(row.value()))),
+            Self::Base { current, .. } => current.as_ref().map(|(key, row)| (key.value(), Some(row.value()))),
         }
     }
 }

@@ -18,8 +18,8 @@ const MIN_SAMPLE_BYTES: usize = 256 << 10;
 /// Between checkpoints, commands are paced only beyond this backlog, which small commands with many writes can reach.
 const UNPACED_BYTES: usize = 12 << 20;
 
-/// The shortest and the longest pause.
-const PAUSES: (Duration, Duration) = (Duration::from_micros(500), Duration::from_secs(1));
+const MIN_PAUSE: Duration = Duration::from_micros(500);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// A checkpoint is due well within this time. If none has begun, none can, as within one entry, so waiting is futile.
 const MAX_WAIT_FOR_CHECKPOINT: Duration = Duration::from_secs(2);
@@ -41,9 +41,11 @@ impl Pace {
         self.is_writing = true;
     }
 
+    /// Notes that a checkpoint of `bytes` has ended.
     pub(super) fn written(&mut self, bytes: usize, took: Duration) {
         self.is_writing = false;
         self.waited = Duration::ZERO;
+
         if bytes >= MIN_SAMPLE_BYTES {
             self.cost = took.div_f64(bytes as f64);
         }
@@ -56,12 +58,17 @@ impl Pace {
             return None;
         }
 
-        let time =
-            |bytes: usize| self.cost.max(MIN_COST).saturating_mul(bytes.try_into().unwrap_or(u32::MAX));
-        let excess = time(backlog).checked_sub(FREE)?;
-        self.debt += time(added).mul_f64(excess.div_duration_f64(FREE));
+        let cost = self.cost.max(MIN_COST);
+        let time_to_write = |bytes: usize| cost.saturating_mul(bytes.try_into().unwrap_or(u32::MAX));
+        let excess = time_to_write(backlog).checked_sub(FREE)?;
 
-        let pause = (self.debt >= PAUSES.0).then(|| std::mem::take(&mut self.debt).min(PAUSES.1))?;
+        self.debt += time_to_write(added).mul_f64(excess.div_duration_f64(FREE));
+        if self.debt < MIN_PAUSE {
+            return None;
+        }
+
+        let pause = self.debt.min(MAX_PAUSE);
+        self.debt = Duration::ZERO;
         self.waited += pause;
         Some(pause)
     }

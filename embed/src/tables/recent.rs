@@ -55,16 +55,12 @@ impl Step {
     }
 
     fn encode(self) -> Vec<u8> {
-        let stored =
-            |(key, row): Change| StoredChange { key: key.to_vec(), row: row.map(|row| row.to_vec()) };
         let Self { command, context, is_past_gate, replaced } = self;
-        StoredStep {
-            command,
-            context,
-            is_past_gate,
-            replaced: replaced.rows.into_iter().map(stored).collect(),
-        }
-        .encode_to_vec()
+
+        let to_stored =
+            |(key, row): Change| StoredChange { key: key.to_vec(), row: row.map(|row| row.to_vec()) };
+        let replaced = replaced.rows.into_iter().map(to_stored).collect();
+        StoredStep { command, context, is_past_gate, replaced }.encode_to_vec()
     }
 }
 
@@ -103,7 +99,8 @@ impl Recent {
         self.steps.push_back(step);
 
         while self.steps.len() > MAX_RECENT_STEPS || self.bytes > MAX_RECENT_BYTES {
-            self.bytes -= self.steps.pop_front().map_or(0, |step| step.bytes());
+            let oldest = self.steps.pop_front();
+            self.bytes -= oldest.map_or(0, |step| step.bytes());
             self.has_gap = true;
         }
     }
@@ -133,6 +130,8 @@ pub(super) fn replay<S: TableService>(current: &View) -> Result<(), StateError> 
 
     let mut expected = View::on(stored.clone());
     expected.declared = current.declared;
+
+    // Take the steps back in memory, the last one first.
     let mut tx = Tx::over(expected.copy(), Rules::default());
     tx.view.is_cancelled.clone_from(&current.is_cancelled);
     for StoredChange { key, row } in steps.iter().flat_map(|step| &step.replaced).rev() {
@@ -147,12 +146,14 @@ pub(super) fn replay<S: TableService>(current: &View) -> Result<(), StateError> 
     if let Some((name, why)) = expected.summary.first_misfit(&tx.summary) {
         return Err(misfit(format_args!("the table `{}` has other types: {why}", readable_name(name))));
     }
-    match steps.last() {
-        Some(last) if tx.summary.hash != expected.summary.hash => {
-            Err(changed(last, difference(&tx, &expected)?))
-        }
-        Some(_) | None => Ok(()),
+
+    if let Some(last) = steps.last()
+        && tx.summary.hash != expected.summary.hash
+    {
+        let part = difference(&tx, &expected)?;
+        return Err(changed(last, part));
     }
+    Ok(())
 }
 
 fn apply_again<S: TableService>(tx: &mut Tx, step: &StoredStep) -> Result<(), StateError> {
@@ -166,21 +167,26 @@ fn apply_again<S: TableService>(tx: &mut Tx, step: &StoredStep) -> Result<(), St
     tx.view.version = Some(cx.version());
     tx.rules.is_past_gate = step.is_past_gate;
 
-    let command =
+    let decoded =
         catch(|| codec::decode(&step.command)).map_err(|panic| incompatible(format!("it {panic}")))?;
-    let command = command.map_err(|error| incompatible(format!("it cannot be decoded ({error})")))?;
+    let command = decoded.map_err(|error| incompatible(format!("it cannot be decoded ({error})")))?;
 
-    let result = catch(|| tx.run(|tx| S::apply(tx, command, &mut cx)));
-    let is_kept = match result.map_err(|panic| incompatible(format!("it {panic}")))? {
+    let caught = catch(|| tx.run(|tx| S::apply(tx, command, &mut cx)));
+    let result = caught.map_err(|panic| incompatible(format!("it {panic}")))?;
+    let is_kept = match result {
         Ok(reply) => reply.is_ok(),
         Err(error) => match error.downcast_ref() {
+            // A cancelled check or an error of the file says nothing about the release.
             Some(Rejected::Closed) | None => return Err(error),
             Some(_) => return Err(incompatible(error.to_string())),
         },
     };
 
-    let timers = if is_kept { cx.timeline.hash().wrapping_sub(timers_before) } else { 0 };
-    if timers == step.context.timers_change { Ok(()) } else { Err(changed(step, Some("a timer".into()))) }
+    let timers_change = if is_kept { cx.timeline.hash().wrapping_sub(timers_before) } else { 0 };
+    if timers_change != step.context.timers_change {
+        return Err(changed(step, Some("a timer".into())));
+    }
+    Ok(())
 }
 
 fn changed(step: &StoredStep, part: Option<String>) -> StateError {
@@ -195,14 +201,18 @@ fn difference(replayed: &View, expected: &View) -> Result<Option<String>, StateE
             continue;
         }
 
-        let name = if stored.is_some() { expected } else { replayed }.summary.describe_row(key);
+        let view_with_row = if stored.is_some() { expected } else { replayed };
+        let name = view_with_row.summary.describe_row(key);
+
         let path = row.as_ref().zip(stored).and_then(|(new, old)| {
             let new = row::encoded_value(new);
             let old = row::encoded_value(&old);
             moved_value(old, new).or_else(|| moved_value(new, old))
         });
-        let field =
-            path.filter(|path| !path.is_empty()).map(|path| format!("`{path}` in ")).unwrap_or_default();
+        let field = match path {
+            Some(path) if !path.is_empty() => format!("`{path}` in "),
+            Some(_) | None => String::new(),
+        };
         return Ok(Some(printable(format_args!("{field}the row {name}"))));
     }
     Ok(None)

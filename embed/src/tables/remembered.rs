@@ -54,8 +54,10 @@ impl Tx {
         let mut expired = Vec::new();
 
         while let Some((stored, _)) = rows.next()? {
-            let (expiry, key) = key::split(stored).1.split_first_chunk().ok_or_else(damaged)?;
+            let (_, rest) = key::split(stored);
+            let (expiry, key) = rest.split_first_chunk().ok_or_else(damaged)?;
             let expiry = u64::from_be_bytes(*expiry);
+
             if expiry > now || expired.len() == limit {
                 return Ok((expired, expiry));
             }
@@ -89,7 +91,9 @@ impl KeyStore for Tx {
         self.first_expiry = self.first_expiry.min(*expiry);
 
         self.write_keys(|tx| {
-            for (stored, value) in [(key_row(&key), &value[..]), (expiry_row(*expiry, &key), &[])] {
+            let by_key = (key_row(&key), &value[..]);
+            let by_expiry = (expiry_row(*expiry, &key), &[][..]);
+            for (stored, value) in [by_key, by_expiry] {
                 let row = row::new(&stored, remembered.hash(&key), value);
                 tx.change_row(stored.into(), None, Some(row), row::encoded_len);
             }
@@ -120,6 +124,7 @@ impl KeyStore for Tx {
                 let end = [expiry_row(*expiry, key), vec![0]].concat();
                 tx.remove_rows((BY_EXPIRY.to_vec(), end), row::encoded_len)?;
             }
+
             tx.first_expiry = next_expiry;
             Ok(())
         })

@@ -72,6 +72,7 @@ impl<S: TableService> Rows<S> {
     pub(crate) fn write<R>(&mut self, write: impl FnOnce(&mut Tx) -> R) -> Result<R, StateError> {
         self.tx.rules.refuses_growth = false;
         self.recent.forget();
+
         let Ok(result) = self.run(|tx| Ok::<R, Infallible>(write(tx)))?;
         Ok(result)
     }
@@ -117,14 +118,19 @@ impl<S: TableService> Rows<S> {
         command: impl FnOnce(&mut Tx) -> Result<T, E>,
     ) -> Result<Result<T, E>, StateError> {
         self.tidy();
+
         let before = self.tx.unsealed_bytes;
         let result = self.tx.run(command);
 
+        // Without a file, no checkpoint would shrink the backlog.
         if self.file.is_some()
             && let Some(pace) = &mut self.pace
-            && let Some(pause) = pace.pause(before, self.tx.unsealed_bytes.saturating_sub(before))
         {
-            sleep(pause);
+            let added = self.tx.unsealed_bytes.saturating_sub(before);
+            let pause = pace.pause(before, added);
+            if let Some(pause) = pause {
+                sleep(pause);
+            }
         }
         result
     }
@@ -154,6 +160,8 @@ impl<S: TableService> Engine for Rows<S> {
 
         let mut context = cx.begin_recorded();
         let mut result = self.run(|tx| S::apply(tx, command, cx));
+
+        // A refused command has freed nothing, and its idempotency key would still take space.
         if self.tx.rules.must_free_space() && is_refusal(&result) {
             result = Err(Rejected::Declined(Declined::NoSpace).into());
         }
@@ -166,18 +174,18 @@ impl<S: TableService> Engine for Rows<S> {
                 is_past_gate: self.tx.rules.is_past_gate,
                 replaced: mem::take(&mut self.tx.replaced),
             }),
-            // That is a bug in the release, and another release may succeed.
-            Err(error)
-                if matches!(error.downcast_ref(), Some(Rejected::Misfit(_))) && cfg!(panic = "unwind") =>
-            {
-                resume_unwind(Box::new(error.to_string()));
+            Err(error) => {
+                // A misfit is a bug in the release. It fails like a panic, because another release may succeed.
+                let is_misfit = matches!(error.downcast_ref(), Some(Rejected::Misfit(_)));
+                if is_misfit && cfg!(panic = "unwind") {
+                    resume_unwind(Box::new(error.to_string()));
+                }
             }
-            Err(_) => {}
         }
         result
     }
 
-    /// [`Tx::run`] has done that.
+    /// [`Tx::run`] has already undone the step.
     fn roll_back(&mut self) -> Result<bool, StateError> {
         Ok(true)
     }
@@ -212,7 +220,7 @@ impl<S: TableService> Engine for Rows<S> {
         S::required_version(command)
     }
 
-    /// [`Tx::run`] finds out.
+    /// Any command may be proposed, because [`Tx::run`] undoes one that does not free space.
     fn frees_space(_: &S::Command) -> bool {
         true
     }
@@ -226,7 +234,8 @@ impl<S: TableService> Engine for Rows<S> {
     }
 
     fn scratch(&self) -> Option<Self> {
-        Some(Self::without_file(Tx::over(self.tx.copy(), self.tx.rules), self.dir.clone(), 0))
+        let tx = Tx::over(self.tx.copy(), self.tx.rules);
+        Some(Self::without_file(tx, self.dir.clone(), 0))
     }
 
     fn run_read<R>(view: &View, read: impl FnOnce(&View) -> R) -> Result<R, StateError> {
@@ -255,15 +264,19 @@ impl<S: TableService> Engine for Rows<S> {
 
         self.checkpoints += 1;
         self.sealed_bytes = self.tx.unsealed_bytes;
-        if let Some(pace) = self.pace.as_mut().filter(|_| self.sealed_bytes > 0) {
+        if self.sealed_bytes > 0
+            && let Some(pace) = &mut self.pace
+        {
             pace.begin_checkpoint();
         }
 
+        let layers = self.tx.seal();
+        let recent = self.recent.take();
         let checkpoint = Checkpoint {
             number: self.checkpoints,
-            layers: self.tx.seal(),
+            layers,
             summary: self.tx.summary.clone(),
-            recent: self.recent.take(),
+            recent,
             data,
             may_use_runs: self.tx.rules.is_past_gate,
         };
@@ -286,11 +299,9 @@ impl<S: TableService> Engine for Rows<S> {
         // The old rows go first, so that the disk need not hold both.
         let mut empty = View::default();
         empty.version = self.tx.version;
+        let tx = Tx::over(empty, self.tx.rules);
         let pace = self.pace.as_ref().map(|_| Pace::default());
-        *self = Self {
-            pace,
-            ..Self::without_file(Tx::over(empty, self.tx.rules), self.dir.clone(), self.cache_bytes)
-        };
+        *self = Self { pace, ..Self::without_file(tx, self.dir.clone(), self.cache_bytes) };
         self.dir.remove(FILE)?;
 
         let file = TableFile::open(&self.dir, self.cache_bytes)?;
@@ -317,19 +328,25 @@ impl<S: TableService> Managed for Rows<S> {
     }
 
     fn is_tidy(&self) -> bool {
-        self.file.as_ref().zip(self.tx.stored.as_ref()).is_none_or(|(file, stored)| file.is_latest(stored))
+        let Some(file) = &self.file else { return true };
+        self.tx.stored.as_ref().is_none_or(|stored| file.is_latest(stored))
     }
 
     /// Frees the changes that have reached the file, and the pages that only earlier commits need.
     fn tidy(&mut self) {
-        let Some(stored) = self.file.as_ref().filter(|_| !self.is_tidy()).map(|file| file.latest()) else {
+        let Some(file) = &self.file else { return };
+        if self.is_tidy() {
             return;
-        };
-
-        let has_sealed = stored.checkpoint == self.checkpoints;
-        if let Some(pace) = self.pace.as_mut().filter(|_| has_sealed) {
-            pace.written(mem::take(&mut self.sealed_bytes), stored.took);
         }
+
+        // The commit has the sealed layers only if it includes the last checkpoint that has begun.
+        let stored = file.latest();
+        let has_sealed = stored.checkpoint == self.checkpoints;
+        if has_sealed && let Some(pace) = &mut self.pace {
+            let bytes = mem::take(&mut self.sealed_bytes);
+            pace.written(bytes, stored.took);
+        }
+
         self.tx.rebase(stored, has_sealed);
     }
 
@@ -347,6 +364,7 @@ impl<S: TableService> Managed for Rows<S> {
 
     fn check(&mut self, check: Check, is_cancelled: Arc<Flag>) -> Result<(), StateError> {
         self.tx.view.is_cancelled = Some(is_cancelled);
+
         let checked = match check {
             Check::RecentSteps => {
                 declared::check_indexes(&self.tx).and_then(|()| recent::replay::<S>(&self.tx))

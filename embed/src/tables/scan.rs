@@ -39,10 +39,12 @@ impl<'a, K: Key, V: DeserializeOwned> Scan<'a, K, V> {
 
         let decode = |key: &[u8], row: &[u8]| {
             let typed = decode_key(view, key, key::split(key).1)?;
-            Ok(Some((typed, (self.read)(key, row).map_err(|why| view.misfit_row(key, &why))?)))
+            let value = (self.read)(key, row).map_err(|why| view.misfit_row(key, &why))?;
+            Ok(Some((typed, value)))
         };
         let Some(table) = indexed else { return decode(key, row) };
 
+        // The scan has found an entry of an index, which points to the row.
         let key = [table, index::target_of(key, row)].concat();
         let row = view.row(&key)?.ok_or_else(|| view.misfit_row(&key, "it is only in an index"))?;
         decode(&key, &row)
@@ -159,16 +161,22 @@ impl<'a> RawScan<'a> {
         }
         view.check_not_cancelled()?;
 
+        // The scan moves the bound `near` towards `far`.
         let (near, far) = if direction == Direction::Forward { (start, &*end) } else { (end, &*start) };
         let merge = match &mut merges[direction as usize] {
             Some(merge) => merge,
-            unopened => unopened.insert(view.guard_file(|| Merge::new(view.sources(), near, direction))?),
+            unopened => {
+                let merge = view.guard_file(|| Merge::new(view.sources(), near, direction))?;
+                unopened.insert(merge)
+            }
         };
 
+        // Skip the removed rows, and count them.
         let mut passed = 0;
         let is_found = view.guard_file(|| {
             while merge.advance(far)? {
-                if merge.entry().1.is_some() {
+                let (_, row) = merge.entry();
+                if row.is_some() {
                     return Ok(true);
                 }
                 passed += 1;
@@ -176,19 +184,23 @@ impl<'a> RawScan<'a> {
             Ok(false)
         })?;
 
-        let found = is_found.then(|| merge.entry()).and_then(|(key, row)| Some((key, row?)));
+        let found = if is_found && let (key, Some(row)) = merge.entry() { Some((key, row)) } else { None };
         let gap_from = (passed >= LONG_GAP).then(|| near.clone());
-        found.map_or(&far[..], |(key, _)| key).clone_into(near);
 
-        // The bound lies just before the row, which is on the far side of the gap only when going forward.
-        let after = |key: &[u8]| [key, &[0]].concat();
-        match (gap_from, direction) {
-            (Some(from), Direction::Forward) => view.note_gap(from, near.clone()),
-            (Some(from), Direction::Backward) => {
-                view.note_gap(if is_found { after(near) } else { near.clone() }, from);
+        // Move the bound to just before the row, or to the end of the range.
+        let reached = found.map_or(&far[..], |(key, _)| key);
+        reached.clone_into(near);
+
+        if let Some(from) = gap_from {
+            match direction {
+                Direction::Forward => view.note_gap(from, near.clone()),
+                // The row lies between the bound and the gap, and must not become part of it.
+                Direction::Backward if is_found => view.note_gap([&near[..], &[0]].concat(), from),
+                Direction::Backward => view.note_gap(near.clone(), from),
             }
-            (None, _) => {}
         }
+
+        // A range includes its start, so that must move on to the first key after the row.
         if is_found && direction == Direction::Forward {
             near.push(0);
         }

@@ -81,6 +81,7 @@ impl Rules {
     }
 }
 
+/// What takes back one change of the top layer.
 enum Undo {
     Remove(Raw),
     Insert(Change),
@@ -144,7 +145,8 @@ impl Tx {
 
     fn pop<K: Key, V>(&mut self, table: &Schema, row: Option<(K, V)>) -> Option<(K, V)> {
         let key = key::encode(table.name, &row.as_ref()?.0);
-        self.write_whole(|tx| tx.change(table, &key, None)).and(row)
+        self.write_whole(|tx| tx.change(table, &key, None))?;
+        row
     }
 
     /// Runs a write that may change several rows. The user's code in it may panic, and the command may catch that.
@@ -178,7 +180,8 @@ impl Tx {
 
         // A row that this release would misread must not be replaced unnoticed either.
         let old = self.row(key)?;
-        if let Some(old) = old.as_ref().filter(|_| new.is_some() && !self.is_migrating) {
+        let must_fit = new.is_some() && !self.is_migrating;
+        if must_fit && let Some(old) = &old {
             (table.check_row)(key, old).map_err(|why| self.misfit_row(key, &why))?;
         }
 
@@ -198,7 +201,8 @@ impl Tx {
         self.check_table(table, &name)?;
         self.check_indexes(table, &name)?;
 
-        if table.indexes().next().is_some() {
+        let has_indexes = table.indexes().next().is_some();
+        if has_indexes {
             // A scan cannot stay open across a write.
             let mut from = start.clone();
             while let Some((key, row)) = self.first_row(from, end.clone())? {
@@ -206,11 +210,13 @@ impl Tx {
                 from = [&key[..], &[0]].concat();
             }
         }
+
         self.remove_rows((start, end), table.weigh)
     }
 
     fn first_row(&self, start: Vec<u8>, end: Vec<u8>) -> Result<Option<(Raw, Raw)>, StateError> {
-        Ok(RawScan::new(self, start, end).next()?.map(|(key, row)| (key.into(), row.into())))
+        let mut rows = RawScan::new(self, start, end);
+        Ok(rows.next()?.map(|(key, row)| (key.into(), row.into())))
     }
 
     // ---- rows without types ----
@@ -227,6 +233,7 @@ impl Tx {
         if old.is_none() && new.is_none() {
             return;
         }
+
         if self.rules.refuses_growth {
             self.growth.count(&key, old.as_deref(), new.as_deref(), weigh);
         }
@@ -236,7 +243,8 @@ impl Tx {
         self.replaced.push(|| (key.clone(), old));
 
         self.unsealed_bytes += memory_of(&key, new.as_ref());
-        let undo = match self.top().rows.insert(key.clone(), new) {
+        let earlier = self.top().rows.insert(key.clone(), new);
+        let undo = match earlier {
             Some(earlier) => {
                 self.unsealed_bytes -= memory_of(&key, earlier.as_ref());
                 Undo::Insert((key, earlier))
@@ -289,10 +297,13 @@ impl Tx {
     fn cover(&mut self, (start, end): Bounds) {
         self.unsealed_bytes += OVERHEAD + start.len() + end.len();
 
-        for (key, row) in self.top().take_rows(&start, &end) {
+        // A cleared range hides only the rows below its layer, so the layer's own must go.
+        let taken = self.top().take_rows(&start, &end);
+        for (key, row) in taken {
             self.unsealed_bytes -= memory_of(&key, row.as_ref());
             self.undo.push(Undo::Insert((key, row)));
         }
+
         let added = self.top().cleared.add(start.into(), end.into());
         self.undo.push(Undo::Uncover(added));
     }
@@ -300,7 +311,9 @@ impl Tx {
     /// Returns the layer to write to. If a reader shares the top one, another is added, so that nothing large is copied.
     fn top(&mut self) -> &mut Layer {
         let layers = &mut self.view.layers;
-        if layers[self.sealed..].last().is_none_or(|top| Arc::strong_count(top) > 1) {
+
+        let needs_new_layer = layers[self.sealed..].last().is_none_or(|top| Arc::strong_count(top) > 1);
+        if needs_new_layer {
             // Each layer stays less than half as large as the one below, so there are few.
             while let [.., below, top] = &mut layers[self.sealed..]
                 && below.rows.len() <= top.rows.len() * 2
@@ -310,6 +323,7 @@ impl Tx {
             }
             layers.push(Arc::default());
         }
+
         let top = layers.len() - 1;
         Arc::make_mut(&mut layers[top])
     }
@@ -328,6 +342,7 @@ impl Tx {
     ) -> Result<Result<T, E>, StateError> {
         let summary = self.view.summary.clone();
         let unsealed_bytes = self.unsealed_bytes;
+
         self.undo.clear();
         self.replaced = Replaced::default();
         self.growth = Growth::default();
@@ -337,13 +352,14 @@ impl Tx {
         // A storage error unwinds too. This lets only the command's own panic through.
         let mut result = catch_unwind(AssertUnwindSafe(|| self.outcome(caught)));
 
-        if matches!(result, Ok(Ok(Ok(_))))
-            && let Err(error) = self.check_changes()
-        {
+        // From the outside in, the errors of `result` are a panic, a failed call, and the command's own refusal.
+        let has_succeeded = matches!(result, Ok(Ok(Ok(_))));
+        if has_succeeded && let Err(error) = self.check_changes() {
             result = Ok(Err(error));
         }
 
-        if matches!(result, Ok(Ok(Ok(_)))) {
+        let keeps_changes = matches!(result, Ok(Ok(Ok(_))));
+        if keeps_changes {
             self.close_gap();
         } else {
             self.roll_back();
@@ -354,6 +370,7 @@ impl Tx {
         // A large command must not keep its memory.
         self.undo.clear();
         self.undo.shrink_to(1024);
+
         result.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
@@ -366,7 +383,8 @@ impl Tx {
         }
 
         let has_grown = self.rules.refuses_growth && !self.growth.is_allowed();
-        if has_grown || (self.rules.must_free_space() && !self.growth.has_dropped()) {
+        let fails_to_free_space = self.rules.must_free_space() && !self.growth.has_dropped();
+        if has_grown || fails_to_free_space {
             return Err(Rejected::Declined(Declined::NoSpace).into());
         }
         Ok(())
@@ -379,8 +397,12 @@ impl Tx {
         while let Some(undo) = self.undo.pop() {
             let top = self.top();
             match undo {
-                Undo::Remove(key) => drop(top.rows.remove(&key)),
-                Undo::Insert((key, row)) => drop(top.rows.insert(key, row)),
+                Undo::Remove(key) => {
+                    top.rows.remove(&key);
+                }
+                Undo::Insert((key, row)) => {
+                    top.rows.insert(key, row);
+                }
                 Undo::Uncover(added) => top.cleared.undo(added),
             }
         }
@@ -397,7 +419,8 @@ impl Tx {
     pub(super) fn rebase(&mut self, stored: Arc<Stored>, has_sealed: bool) {
         self.view.stored = Some(stored);
         if has_sealed {
-            self.view.layers.drain(..mem::take(&mut self.sealed));
+            let sealed = mem::take(&mut self.sealed);
+            self.view.layers.drain(..sealed);
         }
     }
 }

@@ -58,7 +58,9 @@ impl View {
     pub fn get<K, V: DeserializeOwned>(&self, table: Table<K, V>, key: impl AsKey<K>) -> Option<V> {
         let key = key::encode(table.schema.name, &key);
         let row = self.check(self.checked_row(&table.schema, &key))??;
-        self.check((table.read)(&key, &row).map_err(|why| self.misfit_row(&key, &why)))
+
+        let value = (table.read)(&key, &row).map_err(|why| self.misfit_row(&key, &why));
+        self.check(value)
     }
 
     /// Returns whether the table has `key`.
@@ -147,7 +149,8 @@ impl View {
         index: Index<I, V>,
         bounds: impl FnOnce(Vec<u8>) -> Bounds,
     ) -> Scan<'_, K, V> {
-        let (start, end) = self.check(self.open_index(&table.schema, &index)).map(bounds).unwrap_or_default();
+        let prefix = self.check(self.open_index(&table.schema, &index));
+        let (start, end) = prefix.map(bounds).unwrap_or_default();
         Scan::new(RawScan::new(self, start, end), Some(table.schema.prefix()), table.read)
     }
 
@@ -171,10 +174,14 @@ impl View {
 
     pub(super) fn row(&self, key: &[u8]) -> Result<Option<Raw>, StateError> {
         self.check_not_cancelled()?;
-        match (self.layers.iter().rev().find_map(|layer| layer.get(key)), &self.stored) {
-            (Some(changed), _) => Ok(changed.cloned()),
-            (None, Some(stored)) => stored.row(key),
-            (None, None) => Ok(None),
+
+        if let Some(changed) = self.layers.iter().rev().find_map(|layer| layer.get(key)) {
+            return Ok(changed.cloned());
+        }
+
+        match &self.stored {
+            Some(stored) => stored.row(key),
+            None => Ok(None),
         }
     }
 
@@ -215,11 +222,11 @@ impl View {
     // ---- failures ----
 
     pub(super) fn check_not_cancelled(&self) -> Result<(), StateError> {
-        if self.is_cancelled.as_ref().is_some_and(|flag| flag.get()) {
-            Err(Rejected::Closed.into())
-        } else {
-            Ok(())
+        let is_cancelled = self.is_cancelled.as_ref().is_some_and(|flag| flag.get());
+        if is_cancelled {
+            return Err(Rejected::Closed.into());
         }
+        Ok(())
     }
 
     #[cold]
@@ -232,7 +239,13 @@ impl View {
 
     /// Records an error and leaves the user's code, which must not mistake it for a missing row.
     pub(super) fn check<T>(&self, result: Result<T, StateError>) -> Option<T> {
-        result.map_err(|error| self.fail(error)).ok()
+        match result {
+            Ok(value) => Some(value),
+            Err(error) => {
+                self.fail(error);
+                None
+            }
+        }
     }
 
     #[cold]
@@ -251,12 +264,21 @@ impl View {
 
     /// Runs the user's code, and returns the error of any call that has failed in it.
     pub(super) fn guard<R>(&self, run: impl FnOnce(&Self) -> R) -> Result<R, StateError> {
-        self.outcome(catch_unwind(AssertUnwindSafe(|| run(self))))
+        let caught = catch_unwind(AssertUnwindSafe(|| run(self)));
+        self.outcome(caught)
     }
 
+    /// Returns the first failure of a call, even if the user's code has caught its unwinding. Resumes any other panic.
     pub(super) fn outcome<R>(&self, caught: std::thread::Result<R>) -> Result<R, StateError> {
         let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner).take();
-        failure.map_or_else(|| Ok(caught.unwrap_or_else(|panic| resume_unwind(panic))), Err)
+        if let Some(error) = failure {
+            return Err(error);
+        }
+
+        match caught {
+            Ok(result) => Ok(result),
+            Err(panic) => resume_unwind(panic),
+        }
     }
 }
 
@@ -300,8 +322,7 @@ pub(super) fn misfit(what: fmt::Arguments<'_>) -> StateError {
     Rejected::Misfit(printable(what)).into()
 }
 
-/// Lists every row with its encoded value, so it suits small tables.
-/// Prints every row, and the size of each index.
+/// Prints every row with its encoded value, and the size of each index, so it suits small tables.
 impl fmt::Debug for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut map = f.debug_map();
