@@ -1,6 +1,6 @@
 //! Finds out where the archive ends, and whether its latest entries can be restored.
 
-use super::Uploader;
+use super::{StoredBackup, Uploader};
 use crate::archive::{
     catalog::Catalog,
     names::{self, SegmentName},
@@ -36,6 +36,7 @@ impl Uploader {
         let mut catalog = Catalog::default();
         let mut has_other_keys =
             self.list_into(&mut catalog, &names::folder(self.cluster, "full"), None).await?;
+
         let mut newest_first = catalog.manifests.keys().rev().copied();
         let newest = newest_first.next();
         let previous = newest_first.next();
@@ -43,7 +44,8 @@ impl Uploader {
             self.list_into(&mut catalog, &names::parts_folder(self.cluster, id), None).await?;
         }
 
-        // A leader may have died after its full backup, before the segments had got that far.
+        // A leader may have died after its full backup, before the segments had got that far. If none reaches the newest
+        // backup, list them from the previous one.
         let mut from = 0;
         for id in [newest, previous] {
             from = id.map_or(0, |id| id.index);
@@ -56,8 +58,11 @@ impl Uploader {
         }
 
         let segment = catalog.segments.keys().max_by_key(|segment| segment.last).copied();
-        let index =
-            segment.map(|segment| segment.last).or(newest.map(|id| if from > 0 { from } else { id.index }));
+        let index = match segment {
+            Some(segment) => Some(segment.last),
+            None => newest.map(|id| if from > 0 { from } else { id.index }),
+        };
+
         let backup = newest.filter(|id| catalog.missing_part(*id).is_none());
         let after_backup = backup.map(|id| catalog.segments_after(id.index)).unwrap_or_default();
         let restorable = after_backup.last().map(|segment| segment.last).or(backup.map(|id| id.index));
@@ -65,9 +70,11 @@ impl Uploader {
         // Objects that were there before may have been deleted since.
         let last = uploaded_before.max(index.unwrap_or_default());
         let mut state = self.state();
-        state.backup = backup.map(|id| (id, catalog.bytes_of(id)));
+        state.backup = backup.map(|id| StoredBackup { id, bytes: catalog.bytes_of(id) });
         state.log_bytes = after_backup.iter().map(|segment| catalog.segments[segment]).sum();
-        if restorable < Some(last) {
+
+        let is_last_restorable = restorable.is_some_and(|restorable| restorable >= last);
+        if !is_last_restorable {
             state.backup_needed_at = state.backup_needed_at.max(catalog.start_of_stretch(last));
         }
 
@@ -77,7 +84,7 @@ impl Uploader {
         Ok(End { segment, index, newest, unknown, restorable, has_other_keys })
     }
 
-    /// Returns whether it has left out objects whose key this node lacks.
+    /// Adds the objects of `folder` to `catalog`. Returns whether it has left out any whose key this node lacks.
     async fn list_into(
         &self,
         catalog: &mut Catalog,
@@ -94,42 +101,57 @@ impl Uploader {
     /// Notes what a check on the leader has found missing. The next full backup repairs it.
     pub(super) fn note_losses(&self, end: &End, uploaded_before: u64, had_backup: bool) {
         let location = self.objects.location();
-        if end.restorable.is_none() && end.has_other_keys {
+        let lacks_key = end.restorable.is_none() && end.has_other_keys;
+        let has_lost_objects = had_backup && end.restorable < Some(uploaded_before);
+
+        if lacks_key {
             self.note(format!("{location} has objects that are encrypted with a key that this node lacks"));
-        } else if had_backup && end.restorable < Some(uploaded_before) {
+        } else if has_lost_objects {
             self.note(format!("objects have disappeared from {location}"));
         }
     }
 
     /// Lets the leader notice deleted objects, and a follower that the leader writes elsewhere or not at all.
     pub(super) async fn check_periodically(&self) -> Result<(), String> {
-        if self.may_write() {
-            self.clock.refresh().await;
-            let uploaded_before = self.state().uploaded;
-            let had_backup = !self.state().lacks_backup();
-            let end = self.check().await?;
+        if self.may_write() { self.check_as_writer().await } else { self.check_as_observer().await }
+    }
 
-            // Without a quorum, which the status reports, nothing can be compared.
-            if self.raft.read(|_| ()).await.is_ok() {
-                self.compare_end(&end).await?;
-                self.compare_others(&end).await?;
-            }
-            self.note_losses(&end, uploaded_before, had_backup);
-            return Ok(());
+    async fn check_as_writer(&self) -> Result<(), String> {
+        self.clock.refresh().await;
+        let uploaded_before = self.state().uploaded;
+        let had_backup = !self.state().lacks_backup();
+        let end = self.check().await?;
+
+        // Without a quorum, which the status reports, nothing can be compared.
+        let has_quorum = self.raft.read(|_| ()).await.is_ok();
+        if has_quorum {
+            self.compare_end(&end).await?;
+            self.compare_others(&end).await?;
         }
 
-        // A follower must know of a fork before it leads, when its log may no longer show it.
+        self.note_losses(&end, uploaded_before, had_backup);
+        Ok(())
+    }
+
+    /// The check of a follower, or of a leader that has not taken over or has found a fork.
+    async fn check_as_observer(&self) -> Result<(), String> {
         let end = self.check().await?;
+
+        // A follower must know of a fork before it leads, when its log may no longer show it. A new leader makes this
+        // comparison in `take_over`.
         let is_taking_over = self.term_as_leader().is_some() && self.refuse_fork().is_ok();
-        if !is_taking_over && self.raft.read(|_| ()).await.is_ok() {
-            self.compare_end(&end).await?;
+        if !is_taking_over {
+            let has_quorum = self.raft.read(|_| ()).await.is_ok();
+            if has_quorum {
+                self.compare_end(&end).await?;
+            }
         }
         self.refuse_fork()?;
 
+        // A leader reports its own lag, in `progress`.
         let restorable = end.restorable.unwrap_or_default();
-        if self.times.age_after(restorable) <= self.interval * INTERVALS_OF_GRACE
-            || self.term_as_leader().is_some()
-        {
+        let is_up_to_date = self.times.age_after(restorable) <= self.interval * INTERVALS_OF_GRACE;
+        if is_up_to_date || self.term_as_leader().is_some() {
             self.times.forget_through(restorable);
             return Ok(());
         }

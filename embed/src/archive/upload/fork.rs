@@ -1,7 +1,7 @@
 //! Notices that a copy of this cluster, which has the same id, has written to the archive.
 //!
-//! Nothing says which of the two is the original. So the one that the archive's end does not belong to stops for good, and
-//! the other goes on from a new full backup. Both report it.
+//! Nothing says which of the two is the original. So the one that the archive's end does not belong to stops uploading
+//! permanently, and the other continues from a new full backup. Both report it.
 
 use std::{fs, path::PathBuf};
 
@@ -32,19 +32,26 @@ impl Uploader {
         }
 
         let is_ahead = end.newest > self.raft.progress().borrow().commit.0;
-        let is_forked = is_ahead
-            || self.has_stored_verdict().await
-            || match end.segment {
-                Some(name) => self.is_foreign(name).await?,
-                None => false,
-            };
-        if is_forked { self.set_forked(true).await } else { self.refuse_fork() }
+        if is_ahead || self.has_stored_verdict().await {
+            return self.set_forked(true).await;
+        }
+
+        if let Some(name) = end.segment {
+            let is_foreign = self.is_foreign(name).await?;
+            if is_foreign {
+                return self.set_forked(true).await;
+            }
+        }
+
+        self.refuse_fork()
     }
 
     /// Checks the segments that others have uploaded while this node was in charge. A deposed leader's do no harm.
     pub(super) async fn compare_others(&self, end: &End) -> Result<(), String> {
+        // The last segment is left to `compare_end`.
         for name in end.unknown.iter().filter(|name| Some(**name) != end.segment) {
-            if self.is_foreign(*name).await? {
+            let is_foreign = self.is_foreign(*name).await?;
+            if is_foreign {
                 self.note(format!(
                     "a copy of this cluster has written to {}, so the moments from index {} to now cannot be restored. Give \
                      the copy another location",
@@ -55,6 +62,7 @@ impl Uploader {
                 break;
             }
         }
+
         Ok(())
     }
 
@@ -63,6 +71,7 @@ impl Uploader {
         if !self.state().is_forked {
             return Ok(());
         }
+
         Err(format!(
             "nothing is uploaded, because {} has entries that this cluster lacks. Either this cluster is a copy or was \
              rolled back, or a copy of it writes there. Give it another location",
@@ -83,6 +92,7 @@ impl Uploader {
         if self.state().compared == Some(name) {
             return Ok(false);
         }
+
         let own = self.own_entry(name.last).await.map_err(|error| error.to_string())?;
         let object = Name::Segment(name);
         let decode = |contents| {
@@ -93,11 +103,13 @@ impl Uploader {
             Ok(segment) if own.is_some() && segment.fingerprint_at(name.last) != own => return Ok(true),
             Ok(_) => {}
             Err(ReadError::Unavailable(why)) => return Err(why),
+            // No restore can pass this segment, so the later entries need a new full backup.
             Err(ReadError::Unusable(why)) => {
                 self.note(why);
                 self.require_backup(name.last);
             }
         }
+
         self.state().compared = Some(name);
         Ok(false)
     }
@@ -112,15 +124,16 @@ impl Uploader {
 
     async fn has_stored_verdict(&self) -> bool {
         let Some((file, verdict)) = self.verdict() else { return false };
-        blocking(move || Ok(fs::read(file).is_ok_and(|found| found == verdict.as_bytes())))
-            .await
-            .unwrap_or(false)
+        let compare = move || Ok(fs::read(file).is_ok_and(|found| found == verdict.as_bytes()));
+        blocking(compare).await.unwrap_or(false)
     }
 
     /// Records the verdict, and fails if it is a fork.
     async fn set_forked(&self, is_forked: bool) -> Result<(), String> {
-        let is_new = self.has_stored_verdict().await != is_forked;
-        if let Some((file, verdict)) = self.verdict().filter(|_| is_new) {
+        let was_forked = self.has_stored_verdict().await;
+        if was_forked != is_forked
+            && let Some((file, verdict)) = self.verdict()
+        {
             let store = move || {
                 let partial = Partial::create(&file)?;
                 partial.write(if is_forked { verdict.as_bytes() } else { &[] })?;

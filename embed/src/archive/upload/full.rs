@@ -6,12 +6,12 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_core::{Frozen, Index, Sink, StateError};
 use tokio::{
-    sync::mpsc,
+    sync::mpsc::{self, error::TrySendError},
     time::{Instant, sleep},
 };
 use tracing::info;
 
-use super::{Host, State, Uploader};
+use super::{Host, State, StoredBackup, Uploader};
 use crate::{
     archive::{
         format::Manifest,
@@ -37,7 +37,7 @@ const SPACE_POLL: Duration = Duration::from_millis(200);
 impl State {
     /// Returns whether the latest entries cannot be restored without a new full backup.
     pub(super) fn lacks_backup(&self) -> bool {
-        self.backup.is_none_or(|(id, _)| id.index < self.backup_needed_at)
+        self.backup.is_none_or(|backup| backup.id.index < self.backup_needed_at)
     }
 }
 
@@ -64,18 +64,23 @@ impl Uploader {
 
         // Later releases need not be able to replay a migration, and no release can replay an operator's choice.
         state.backup_needed_at = state.backup_needed_at.max(replaced_at);
-        let Some((last, bytes)) = state.backup.filter(|_| !state.lacks_backup()) else {
+
+        let Some(StoredBackup { id: last, bytes }) = state.backup.filter(|_| !state.lacks_backup()) else {
             state.lacks_backup_since.get_or_insert_with(Instant::now);
             return Some(state.backup_needed_at);
         };
         state.lacks_backup_since = None;
 
-        // A backup that is dated in the future would put off all others.
+        // The difference is absolute, because a backup that is dated in the future would otherwise put off all others.
         let now = self.clock.now(None).unwrap_or_else(|| self.clock.own());
         let age = now.abs_diff(Duration::from_micros(last.time));
+
+        let has_new_entries = state.uploaded > last.index;
+        let is_old = age >= self.backup_period();
         let is_outgrown =
             state.log_bytes >= bytes.max(MIN_LOG_BYTES) && age >= self.interval * MIN_INTERVALS_BETWEEN;
-        let is_due = state.uploaded > last.index && (age >= self.backup_period() || is_outgrown);
+        let is_outdated = is_old || is_outgrown;
+        let is_due = has_new_entries && is_outdated;
 
         // A snapshot that the node has anyway will do, if it saves half of the replay.
         is_due.then(|| last.index + (state.uploaded - last.index).div_ceil(2))
@@ -84,9 +89,10 @@ impl Uploader {
     pub(super) async fn back_up(&self, least: u64, host: &dyn Host) -> Result<(), String> {
         let failed = |why| format!("a full backup has failed: {why}");
         let (snapshot, state) = self.raft.state_for_backup(Index(least)).await.map_err(failed)?;
+        let now = self.now().await.ok_or_else(|| failed(self.clock.problem()))?;
         let id = BackupId {
             index: snapshot.last.index.0,
-            time: micros(self.now().await.ok_or_else(|| failed(self.clock.problem()))?),
+            time: micros(now),
             node: self.raft.id().0,
             key: self.objects.key(),
         };
@@ -98,13 +104,13 @@ impl Uploader {
             () = until_space_runs_out(host) => Err("the upload is so slow that this node's disk would fill".to_owned()),
         };
         if let Err(why) = result {
-            // Otherwise they are deleted with the segments of their time.
+            // Parts that cannot be deleted now are pruned with the segments of their time.
             let parts: Vec<Name> = (0..sent.parts).map(|number| Name::Part(id, number)).collect();
             let _remain = self.objects.delete(self.cluster, &parts).await;
             return Err(failed(why));
         }
 
-        // Otherwise the archive would seem to have a gap before this backup, until the next segment.
+        // The segments go first, or the archive would seem to have a gap before this backup until the next segment.
         self.flush_through(id.index).await;
 
         // After a failure the manifest may still arrive, so the parts stay.
@@ -113,7 +119,7 @@ impl Uploader {
         info!(node = %self.raft.id(), index = id.index, bytes = sent.bytes, "uploaded a full backup");
 
         let mut state = self.state();
-        state.backup = Some((id, sent.bytes));
+        state.backup = Some(StoredBackup { id, bytes: sent.bytes });
         state.log_bytes = 0;
         self.changed.notify_one();
         Ok(())
@@ -138,24 +144,32 @@ impl Uploader {
 
         let upload = async move {
             while let Some(part) = parts.recv().await {
-                sent.is_application |= sent.parts == 0 && part.starts_with(SNAPSHOT_MAGIC);
+                let number = sent.parts;
+                if number == 0 {
+                    sent.is_application = part.starts_with(SNAPSHOT_MAGIC);
+                }
                 sent.bytes += part.len() as u64;
                 sent.parts += 1;
-                self.send(Name::Part(id, sent.parts - 1), part).await?;
+
+                self.send(Name::Part(id, number), part).await?;
             }
             Ok(())
         };
+
         tokio::try_join!(biased; upload, write).map(drop)
     }
 
     async fn send(&self, name: Name, contents: Bytes) -> Result<(), String> {
         let object = self.objects.seal(self.cluster, name, vec![contents]).await?;
+
         for attempt in 1..ATTEMPTS {
-            if self.objects.put(self.cluster, name, object.clone()).await.is_ok() {
+            let is_stored = self.objects.put(self.cluster, name, object.clone()).await.is_ok();
+            if is_stored {
                 return Ok(());
             }
             sleep(self.interval * attempt / 10).await;
         }
+
         self.objects.put(self.cluster, name, object).await
     }
 }
@@ -182,11 +196,12 @@ impl PartSink {
         let part = Bytes::from(mem::take(&mut self.part));
 
         // A simulation has room for all parts, and must not block.
-        let sent = self.sender.try_send(part).or_else(|refused| match refused {
-            mpsc::error::TrySendError::Full(part) => self.sender.blocking_send(part).map_err(drop),
-            mpsc::error::TrySendError::Closed(_) => Err(()),
-        });
-        sent.map_err(|()| "the upload has ended".into())
+        let is_sent = match self.sender.try_send(part) {
+            Ok(()) => true,
+            Err(TrySendError::Full(part)) => self.sender.blocking_send(part).is_ok(),
+            Err(TrySendError::Closed(_)) => false,
+        };
+        if is_sent { Ok(()) } else { Err("the upload has ended".into()) }
     }
 }
 
@@ -196,11 +211,14 @@ impl Sink for PartSink {
             if self.part.len() == self.part_bytes {
                 self.send()?;
             }
-            let (now, later) = bytes.split_at(bytes.len().min(self.part_bytes - self.part.len()));
-            self.part.reserve_exact(self.part_bytes - self.part.len());
-            self.part.extend_from_slice(now);
-            bytes = later;
+
+            let room = self.part_bytes - self.part.len();
+            let (head, rest) = bytes.split_at(bytes.len().min(room));
+            self.part.reserve_exact(room);
+            self.part.extend_from_slice(head);
+            bytes = rest;
         }
+
         Ok(())
     }
 }

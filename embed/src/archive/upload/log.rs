@@ -55,6 +55,7 @@ impl Uploader {
             if result.is_some() || self.term_as_leader().is_none() {
                 return result;
             }
+
             sleep(pause).await;
             pause = (pause * 2).min(self.interval * 2);
         }
@@ -71,10 +72,13 @@ impl Uploader {
 
     async fn take_over(&self) -> Result<Cursor, String> {
         let end = self.check().await?;
+
+        // The comparison needs a read after the listing.
         let read = self.raft.read(|_| ()).await;
         read.map_err(|error| format!("can't confirm this node's leadership: {error}"))?;
         self.compare_end(&end).await?;
 
+        // An empty archive begins at the commit index, with a full backup.
         let index = end.index.unwrap_or_else(|| self.raft.progress().borrow().commit.0);
         let previous = self.own_entry(index).await.map_err(|error| error.to_string())?;
         self.note_losses(&end, 0, false);
@@ -86,7 +90,9 @@ impl Uploader {
             state.backup_needed_at = index;
         }
         self.changed.notify_one();
-        Ok(Cursor { feed: self.raft.subscribe(Index(index + 1)), previous, last_upload: None })
+
+        let feed = self.raft.subscribe(Index(index + 1));
+        Ok(Cursor { feed, previous, last_upload: None })
     }
 
     // ---- uploading ----
@@ -100,9 +106,16 @@ impl Uploader {
             };
 
             cursor.last_upload = Some(Instant::now());
-            let segment = Segment { runs, previous: cursor.previous.replace(last), ..Segment::default() };
-            let is_last = self.term_as_leader().is_none();
-            if self.refuse_fork().is_err() || !self.upload(segment, host).await || is_last {
+            let previous = cursor.previous.replace(last);
+            let segment = Segment { runs, previous, ..Segment::default() };
+
+            let is_deposed = self.term_as_leader().is_none();
+            if self.refuse_fork().is_err() {
+                return;
+            }
+
+            let is_uploaded = self.upload(segment, host).await;
+            if !is_uploaded || is_deposed {
                 return;
             }
         }
@@ -119,12 +132,14 @@ impl Uploader {
         let mut bytes = 0;
 
         while bytes < max_bytes {
-            if !runs.is_empty() && !self.has_applied_more(cursor) {
+            let has_all_entries = !runs.is_empty() && !self.has_applied_more(cursor);
+            if has_all_entries {
                 let is_due = cursor.last_upload.is_none_or(|time| time.elapsed() >= self.interval);
                 let is_awaited = runs.first().is_some_and(|run: &Run| run.first().0 <= self.state().flush_to);
                 if is_due || is_awaited || self.term_as_leader().is_none() {
                     break;
                 }
+
                 sleep(POLL).await;
                 continue;
             }
@@ -134,6 +149,7 @@ impl Uploader {
                 item = cursor.feed.next() => item?,
                 () = self.until_leading(false), if !self.has_applied_more(cursor) => break,
             };
+
             match item {
                 FeedItem::Entries(entries) => {
                     bytes += entries.bytes();
@@ -155,6 +171,7 @@ impl Uploader {
                 }
             }
         }
+
         Ok(runs)
     }
 
@@ -169,15 +186,16 @@ impl Uploader {
         let time = segment.marks.last().map_or(0, |mark| mark.time);
         let segment_name = SegmentName { first, last, time, key: self.objects.key() };
         let name = Name::Segment(segment_name);
-        let Some(object) = self.retry(|| self.objects.seal(self.cluster, name, segment.encode())).await
-        else {
-            return false;
-        };
+
+        let sealed = self.retry(|| self.objects.seal(self.cluster, name, segment.encode())).await;
+        let Some(object) = sealed else { return false };
         drop(segment);
 
-        if self.retry(|| self.objects.put(self.cluster, name, object.clone())).await.is_none() {
+        let stored = self.retry(|| self.objects.put(self.cluster, name, object.clone())).await;
+        if stored.is_none() {
             return false;
         }
+
         self.times.forget_through(last);
         let mut state = self.state();
         state.uploaded = last;

@@ -106,10 +106,10 @@ pub struct Uploader {
 struct State {
     /// Whether the bucket was created, or found, in this run.
     is_prepared: bool,
-    /// The last entry that the archive is known to have, or to lack for good.
+    /// The last entry that the archive is known to have, or to lack permanently.
     uploaded: u64,
-    /// The newest complete full backup, and its size.
-    backup: Option<(BackupId, u64)>,
+    /// The newest complete full backup.
+    backup: Option<StoredBackup>,
     /// The size of the segments after it.
     log_bytes: u64,
     /// A restore of the latest entries needs a full backup at or after this index.
@@ -131,8 +131,20 @@ struct State {
     compared: Option<SegmentName>,
 
     errors: BTreeMap<Job, String>,
-    /// The last loss, and when it was found.
-    notice: Option<(String, Instant)>,
+    /// The last loss.
+    notice: Option<Notice>,
+}
+
+#[derive(Clone, Copy)]
+struct StoredBackup {
+    id: BackupId,
+    bytes: u64,
+}
+
+/// Something that the archive has lost.
+struct Notice {
+    what: String,
+    found_at: Instant,
 }
 
 impl Uploader {
@@ -217,7 +229,9 @@ impl Uploader {
             let is_done = || {
                 let state = self.state();
                 let is_in_charge = state.in_charge_since.is_some() || self.term_as_leader().is_some();
-                !is_in_charge || state.uploaded >= index || state.errors.contains_key(&Job::Log)
+                let is_uploaded = state.uploaded >= index;
+                let has_failed = state.errors.contains_key(&Job::Log);
+                !is_in_charge || is_uploaded || has_failed
             };
             self.wait_until(Instant::now() + FLUSH_TIME, &is_done).await;
         })
@@ -230,6 +244,7 @@ impl Uploader {
                 sleep(FLUSH_POLL).await;
             }
         };
+
         tokio::select! {
             biased;
             _ = self.raft.stopped() => {}
@@ -241,14 +256,15 @@ impl Uploader {
     async fn maintain(&self, host: &dyn Host) {
         let mut next_check = Instant::now();
         let mut backoff = Backoff::new(self.interval / 2);
-        let mut pruned_to = None;
+        let mut last_prune = None;
 
         loop {
             let is_check_due = Instant::now() >= next_check;
             if is_check_due {
-                let is_sound = self.report(Job::Check, self.check_periodically().await).is_some();
-                next_check = Instant::now()
-                    + self.interval * if is_sound { INTERVALS_PER_CHECK } else { INTERVALS_PER_RECHECK };
+                let result = self.check_periodically().await;
+                let intervals = if result.is_ok() { INTERVALS_PER_CHECK } else { INTERVALS_PER_RECHECK };
+                self.report(Job::Check, result);
+                next_check = Instant::now() + self.interval * intervals;
             }
 
             if self.may_write() {
@@ -257,21 +273,25 @@ impl Uploader {
                     Some(least) => self.back_up(least, host).await,
                     None => Ok(()),
                 };
-                let has_failed = self.report(Job::Backup, result).is_none();
+                let has_failed = result.is_err();
+                self.report(Job::Backup, result);
 
-                // A full bucket takes no backup until old ones are gone.
+                // Prune after a failure too: a full bucket accepts no backup until old ones are gone.
                 if is_check_due || due.is_some() {
-                    self.report(Job::Prune, self.prune(&mut pruned_to).await);
+                    let result = self.prune(&mut last_prune).await;
+                    self.report(Job::Prune, result);
                 }
+
                 if has_failed {
                     backoff.wait().await;
                     continue;
                 }
             } else if self.term_as_leader().is_none() {
+                // Only a leader backs up and prunes, so no later success would clear those errors.
                 self.state().errors.retain(|job, _| matches!(job, Job::Check | Job::Log));
             }
 
-            let _looks_again = timeout(self.interval.min(MAX_PAUSE), self.changed.notified()).await;
+            let _timed_out = timeout(self.interval.min(MAX_PAUSE), self.changed.notified()).await;
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::Uploader;
+use super::{Notice, Uploader};
 use crate::problem::{Problem, ProblemKind};
 
 /// The archive counts as behind after this many intervals, and at least this long.
@@ -13,7 +13,7 @@ const INTERVALS_OF_GRACE: u32 = 4;
 const MIN_GRACE: Duration = Duration::from_secs(5);
 
 /// How long a loss is reported.
-const MEMORY: Duration = Duration::from_secs(600);
+const NOTICE_TIME: Duration = Duration::from_secs(600);
 
 const ADVICE: &str = "Check that the bucket responds and has room, and that all nodes have the same location, keys and \
     credentials";
@@ -51,22 +51,24 @@ impl Uploader {
         let state = self.state();
         let grace = (self.interval * INTERVALS_OF_GRACE).max(MIN_GRACE);
 
-        // Until it has looked, a new leader does not know what its predecessor has uploaded.
+        // Until it has checked the archive, a new leader does not know what its predecessor has uploaded.
         let lag = state.in_charge_since.map(|since| match state.has_taken_over {
             true => self.times.age_after(state.uploaded),
             false => since.elapsed(),
         });
         let lagging =
             lag.filter(|lag| *lag > grace).map(|lag| format!("the archive is {} s behind", lag.as_secs()));
-        let lacking =
-            state.lacks_backup_since.filter(|since| state.lacks_backup() && since.elapsed() > grace);
-        let lacking = lacking
-            .map(|_| "the latest entries cannot be restored until a full backup is complete".to_owned());
+
+        let is_backup_overdue =
+            state.lacks_backup() && state.lacks_backup_since.is_some_and(|since| since.elapsed() > grace);
+        let lacking = is_backup_overdue
+            .then(|| "the latest entries cannot be restored until a full backup is complete".to_owned());
         let is_behind = lagging.is_some() || lacking.is_some();
 
-        let notice =
-            state.notice.as_ref().filter(|(_, time)| time.elapsed() < MEMORY).map(|(what, _)| what.clone());
+        let recent_notice = state.notice.as_ref().filter(|notice| notice.found_at.elapsed() < NOTICE_TIME);
+        let notice = recent_notice.map(|notice| notice.what.clone());
         let error = state.errors.values().next().cloned();
+
         let all: Vec<String> = [lagging, lacking, error, notice].into_iter().flatten().collect();
         Progress { lag, error: (!all.is_empty()).then(|| all.join("; ")), is_behind }
     }
@@ -75,15 +77,18 @@ impl Uploader {
     pub(super) fn report<T>(&self, job: Job, result: Result<T, String>) -> Option<T> {
         let node = self.raft.id();
         let mut state = self.state();
+
         match result {
             Ok(value) => {
-                if state.errors.remove(&job).is_some() {
+                let previous_error = state.errors.remove(&job);
+                if previous_error.is_some() {
                     info!(%node, ?job, "the archive works again");
                 }
                 Some(value)
             }
             Err(error) => {
-                if state.errors.insert(job, error.clone()).is_none() {
+                let previous_error = state.errors.insert(job, error.clone());
+                if previous_error.is_none() {
                     warn!(%node, ?job, error, "the archive has failed, and is tried again");
                 }
                 None
@@ -94,6 +99,6 @@ impl Uploader {
     /// Reports something that the archive has lost.
     pub(super) fn note(&self, what: String) {
         warn!(node = %self.raft.id(), "{what}");
-        self.state().notice = Some((what, Instant::now()));
+        self.state().notice = Some(Notice { what, found_at: Instant::now() });
     }
 }

@@ -14,39 +14,40 @@ use crate::archive::{
 /// A backup that is dated this far ahead was taken while the clocks were wrong.
 const FUTURE: Duration = Duration::from_secs(3600);
 
-/// The full backup behind which this node has last pruned, or has failed to.
-pub(super) type Pruned = Option<(BackupId, Result<(), String>)>;
+/// The last pruning that has succeeded, or has failed in a way that a retry cannot change.
+pub(super) struct LastPrune {
+    /// The oldest full backup that it kept.
+    base: BackupId,
+    result: Result<(), String>,
+}
 
 impl Uploader {
-    pub(super) async fn prune(&self, pruned: &mut Pruned) -> Result<(), String> {
+    pub(super) async fn prune(&self, last_prune: &mut Option<LastPrune>) -> Result<(), String> {
         // One wrong clock must not delete the history.
         let Some(now) = self.now().await else { return Ok(()) };
 
         let mut catalog = Catalog::default();
         catalog.extend(self.objects.list(&names::folder(self.cluster, "full"), None).await?);
-        let Some(base) =
-            oldest_to_keep(&catalog, now, self.retention).filter(|id| self.objects.has_key(id.key))
-        else {
+        let Some(base) = oldest_to_keep(&catalog, now, self.retention) else { return Ok(()) };
+
+        // Without its key, the base cannot be read back.
+        if !self.objects.has_key(base.key) {
             return Ok(());
-        };
-        if let Some((_, result)) = pruned.as_ref().filter(|(id, _)| *id == base) {
-            return result.clone();
+        }
+        if let Some(last) = last_prune
+            && last.base == base
+        {
+            return last.result.clone();
         }
 
         for folder in ["parts", "log"] {
             catalog.extend(self.objects.list(&names::folder(self.cluster, folder), None).await?);
         }
-        let manifests = catalog.manifests.iter().filter(|(id, _)| id.index < base.index);
-        let manifests: Vec<Name> = manifests.map(|(id, parts)| Name::Manifest(*id, *parts)).collect();
-        let parts = catalog
-            .parts
-            .keys()
-            .filter(|(id, _)| id.index < base.index)
-            .map(|(id, part)| Name::Part(*id, *part));
-        let segments = catalog.segments.keys().filter(|it| it.last < base.index).map(|it| Name::Segment(*it));
-        let others: Vec<Name> = parts.chain(segments).collect();
+        let manifests = manifests_before(&catalog, base.index);
+        let others = parts_and_segments_before(&catalog, base.index);
 
         if !manifests.is_empty() || !others.is_empty() {
+            // Nothing is deleted until the backup that replaces it has been read back (decision 63).
             match self.read_back(base, catalog.manifests[&base]).await {
                 Ok(()) => {}
                 Err(ReadError::Unavailable(why)) => return Err(why),
@@ -54,7 +55,8 @@ impl Uploader {
                     let result = Err(format!(
                         "nothing is deleted until a later full backup takes the place of one: {why}"
                     ));
-                    return pruned.insert((base, result)).1.clone();
+                    *last_prune = Some(LastPrune { base, result: result.clone() });
+                    return result;
                 }
             }
 
@@ -63,7 +65,8 @@ impl Uploader {
             self.objects.delete(self.cluster, &others).await?;
             info!(node = %self.raft.id(), before = base.index, "deleted old objects from the archive");
         }
-        *pruned = Some((base, Ok(())));
+
+        *last_prune = Some(LastPrune { base, result: Ok(()) });
         Ok(())
     }
 
@@ -80,6 +83,21 @@ fn oldest_to_keep(catalog: &Catalog, now: Duration, retention: Duration) -> Opti
     let cutoff = micros(now.checked_sub(retention)?);
     let backups = catalog.manifests.keys().filter(|id| id.time <= micros(now + FUTURE));
     backups.take_while(|id| id.time <= cutoff).last().copied()
+}
+
+fn manifests_before(catalog: &Catalog, index: u64) -> Vec<Name> {
+    let manifests = catalog.manifests.iter().filter(|(id, _)| id.index < index);
+    manifests.map(|(id, parts)| Name::Manifest(*id, *parts)).collect()
+}
+
+fn parts_and_segments_before(catalog: &Catalog, index: u64) -> Vec<Name> {
+    let parts = catalog.parts.keys().filter(|(id, _)| id.index < index);
+    let parts = parts.map(|(id, number)| Name::Part(*id, *number));
+
+    let segments = catalog.segments.keys().filter(|segment| segment.last < index);
+    let segments = segments.map(|segment| Name::Segment(*segment));
+
+    parts.chain(segments).collect()
 }
 
 #[cfg(test)]

@@ -47,6 +47,8 @@ impl CommitTimes {
     pub(super) fn record(&self, last: LogId, is_own: bool) {
         let now = Instant::now();
         let mut record = self.lock();
+
+        // A node that is still catching up may learn of a commit long after it has happened.
         let is_prompt = is_own || record.current_term == Some(last.term);
         record.push(Span { last: last.index.0, earliest: is_prompt.then_some(now), latest: now });
     }
@@ -64,16 +66,18 @@ impl CommitTimes {
     pub(super) async fn follow_leaders(&self, raft: &Node<AnyMachine>) {
         let mut leadership = raft.leadership();
         loop {
-            let now = *leadership.borrow_and_update();
+            let current = *leadership.borrow_and_update();
             self.lock().current_term = None;
 
+            // After a linearizable read, this node has everything that was committed before it.
             let catch_up = async {
-                while now.leader.is_none() || raft.read(|_| ()).await.is_err() {
+                while current.leader.is_none() || raft.read(|_| ()).await.is_err() {
                     sleep(RETRY).await;
                 }
-                self.lock().current_term = Some(now.term);
+                self.lock().current_term = Some(current.term);
                 pending::<()>().await;
             };
+
             tokio::select! {
                 biased;
                 changed = leadership.changed() => if changed.is_err() { pending::<()>().await },
@@ -82,15 +86,17 @@ impl CommitTimes {
         }
     }
 
-    /// Returns the marks of the entries `first..=last`. It is `now` since the Unix epoch, if that is known.
+    /// Returns the marks of the entries `first..=last`. `now` is the time since the Unix epoch, if that is known.
     pub(super) fn marks(&self, first: u64, last: u64, now: Option<Duration>) -> Vec<Mark> {
         let Some(now) = now else { return vec![Mark { last, time: UNKNOWN_TIME, uncertainty: 0 }] };
         let instant = Instant::now();
         let time_of = |at: Instant| micros(now.saturating_sub(instant - at));
+
         let record = self.lock();
+        let start = record.spans.partition_point(|span| span.last < first);
         let mut marks = Vec::new();
 
-        for span in record.spans.range(record.spans.partition_point(|span| span.last < first)..) {
+        for span in record.spans.range(start..) {
             let time = time_of(span.latest);
             let earliest = span.earliest.map_or(0, time_of);
             marks.push(Mark { last: span.last.min(last), time, uncertainty: time - earliest });
@@ -99,7 +105,7 @@ impl CommitTimes {
             }
         }
 
-        // They were applied while the record began.
+        // The remaining entries were applied while the record began, so their time is unknown.
         marks.push(Mark { last, time: micros(now), uncertainty: micros(now) });
         marks
     }
@@ -118,7 +124,9 @@ impl CommitTimes {
 
         // One span stays, so that those entries get no later entry's time if they are uploaded again.
         record.spans.drain(..count.saturating_sub(1));
-        if let Some(first) = record.spans.front_mut().filter(|_| count > 1) {
+        if count > 1
+            && let Some(first) = record.spans.front_mut()
+        {
             first.earliest = None;
         }
     }
@@ -130,7 +138,8 @@ impl CommitTimes {
 
 impl Record {
     fn push(&mut self, span: Span) {
-        if self.spans.back().is_some_and(|back| back.last >= span.last) {
+        let is_known = self.spans.back().is_some_and(|back| back.last >= span.last);
+        if is_known {
             return;
         }
         self.spans.push_back(span);
