@@ -36,7 +36,8 @@ impl Chain {
     }
 
     pub(super) fn last_time(&self) -> u64 {
-        self.segments.iter().rfind(|it| it.has_time()).map_or(0, |it| it.time).max(self.backup.time)
+        let last_timed = self.segments.iter().rfind(|segment| segment.has_time());
+        last_timed.map_or(0, |segment| segment.time).max(self.backup.time)
     }
 }
 
@@ -86,6 +87,7 @@ impl Catalog {
                 chain.push(*segment);
             }
         }
+
         chain
     }
 
@@ -100,7 +102,14 @@ impl Catalog {
             }
             last = last.max(segment.last);
         }
-        gaps.extend(self.last_index().filter(|end| *end > last).map(|end| last + 1..=end));
+
+        // A full backup may be ahead of every segment.
+        if let Some(end) = self.last_index()
+            && end > last
+        {
+            gaps.push(last + 1..=end);
+        }
+
         gaps
     }
 
@@ -108,7 +117,8 @@ impl Catalog {
     pub(super) fn chains(&self) -> Vec<Chain> {
         let mut chains: Vec<Chain> = Vec::new();
         for backup in self.backups() {
-            if chains.last().is_none_or(|chain| !chain.contains(backup.index)) {
+            let is_covered = chains.last().is_some_and(|chain| chain.contains(backup.index));
+            if !is_covered {
                 chains.push(Chain { backup, segments: self.segments_after(backup.index) });
             }
         }
@@ -126,13 +136,16 @@ impl Catalog {
             }
             start = start.min(first - 1);
         }
+
         start
     }
 }
 
 impl Extend<Found> for Catalog {
     fn extend<I: IntoIterator<Item = Found>>(&mut self, objects: I) {
-        objects.into_iter().for_each(|object| self.add(object));
+        for object in objects {
+            self.add(object);
+        }
     }
 }
 

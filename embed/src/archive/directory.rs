@@ -64,6 +64,7 @@ impl Directory {
         let calls = self.calls.clone();
         let has_progressed = Arc::new(AtomicBool::new(false));
         let flag = has_progressed.clone();
+
         let call = async move {
             let permit = calls.acquire_owned().await;
             blocking(move || {
@@ -76,10 +77,13 @@ impl Directory {
         Box::pin(async move {
             let mut call = pin!(call);
             loop {
-                match timeout(TIMEOUT, &mut call).await {
-                    Ok(result) => return result.map_err(|error| error.to_string()),
-                    Err(_) if has_progressed.swap(false, Relaxed) => {}
-                    Err(_) => return Err("it does not respond; check its mount".to_owned()),
+                if let Ok(result) = timeout(TIMEOUT, &mut call).await {
+                    return result.map_err(|error| error.to_string());
+                }
+
+                let is_responding = has_progressed.swap(false, Relaxed);
+                if !is_responding {
+                    return Err("it does not respond; check its mount".to_owned());
                 }
             }
         })
@@ -105,13 +109,16 @@ impl Bucket for Directory {
             check_root(root)?;
 
             // The disk may be a node's own, whose cluster refuses writes once only one reserve is left.
-            if Space::of(root).is_some_and(|space| space.free < 2 * space.reserve() + contents.len() as u64) {
+            let is_nearly_full =
+                Space::of(root).is_some_and(|space| space.free < 2 * space.reserve() + contents.len() as u64);
+            if is_nearly_full {
                 return Err(Error::Backup("its disk is nearly full".into()));
             }
 
             let file = root.join(name);
             create(&root.join(INCOMING))?;
             create(file.parent().unwrap_or(root))?;
+
             let partial = Partial::create(&root.join(INCOMING).join("object"))?;
             partial.write(&contents)?;
             partial.finish()?.publish(&file)
@@ -122,7 +129,10 @@ impl Bucket for Directory {
         let name = name.to_owned();
         self.call(move |root| match fs::read(root.join(&name)) {
             Ok(contents) => Ok(Some(contents.into())),
-            Err(error) if error.kind() == ErrorKind::NotFound => check_root(root).map(|()| None),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                check_root(root)?;
+                Ok(None)
+            }
             Err(error) => Err(failed("can't read", &root.join(name), error)),
         })
     }
@@ -130,8 +140,10 @@ impl Bucket for Directory {
     fn list(&self, folder: &str, after: Option<&str>) -> BoxFuture<Result<Vec<Listed>, String>> {
         let folder = folder.to_owned();
         let after = after.unwrap_or_default().to_owned();
+
         self.long_call(move |root, has_progressed| {
             check_root(root)?;
+
             let mut found = Vec::new();
             let listed = list(root, &folder, &after, &mut |object| {
                 has_progressed.store(true, Relaxed);
@@ -150,8 +162,8 @@ impl Bucket for Directory {
                     .map_err(|error| failed("can't delete", &file, error))?;
 
                 // Only the folder of a full backup's parts is never written again.
-                if let Some(folder) =
-                    file.parent().filter(|it| it.parent().is_some_and(|it| it.ends_with("parts")))
+                if let Some(folder) = file.parent()
+                    && folder.parent().is_some_and(|parent| parent.ends_with("parts"))
                 {
                     let _not_empty = fs::remove_dir(folder);
                 }
@@ -184,7 +196,7 @@ fn list(root: &Path, folder: &str, after: &str, found: &mut dyn FnMut(Listed)) -
     // Another node may be deleting old objects.
     let Some(entries) = unless_absent(fs::read_dir(root.join(folder)))? else { return Ok(()) };
 
-    // As in a bucket, `full` comes first. What its manifests need was complete by then.
+    // As in a bucket, `full` is listed first. So whatever its manifests need is complete when the rest is listed.
     let mut entries = entries.collect::<io::Result<Vec<_>>>()?;
     entries.sort_by_cached_key(fs::DirEntry::file_name);
 
@@ -196,7 +208,8 @@ fn list(root: &Path, folder: &str, after: &str, found: &mut dyn FnMut(Listed)) -
         if entry.file_type()?.is_dir() {
             // The root of a volume has folders that only its owner may read.
             let is_cluster = name.len() == 16 && name.bytes().all(|digit| digit.is_ascii_hexdigit());
-            if is_cluster || !folder.is_empty() {
+            let is_below_root = !folder.is_empty();
+            if is_cluster || is_below_root {
                 list(root, &name, after, found)?;
             }
         } else if name.as_str() > after
@@ -205,6 +218,7 @@ fn list(root: &Path, folder: &str, after: &str, found: &mut dyn FnMut(Listed)) -
             found(Listed { name, bytes: metadata.len() });
         }
     }
+
     Ok(())
 }
 

@@ -43,15 +43,18 @@ impl Client {
         self.threads.spawn(async move {
             let mut pauses = RETRY_PAUSES.into_iter();
             loop {
-                match (objects.get(cluster, name).await, pauses.next()) {
-                    (Err(ReadError::Unavailable(_)), Some(pause)) => sleep(pause).await,
-                    (result, _) => return result.map_err(|error| Error::Backup(error.to_string())),
+                let result = objects.get(cluster, name).await;
+                let is_transient = matches!(result, Err(ReadError::Unavailable(_)));
+
+                match pauses.next() {
+                    Some(pause) if is_transient => sleep(pause).await,
+                    _ => return result.map_err(|error| Error::Backup(error.to_string())),
                 }
             }
         })
     }
 
-    /// Takes the objects with their sizes.
+    /// Prepares the download of `objects`, each of which is a name and a size.
     pub(super) fn download(&self, objects: impl Iterator<Item = (Name, u64)>) -> Download {
         Download { client: self.clone(), waiting: objects.collect(), running: VecDeque::new() }
     }
@@ -74,22 +77,33 @@ impl Client {
 pub(super) struct Download {
     pub(super) client: Client,
     pub(super) waiting: VecDeque<(Name, u64)>,
-    running: VecDeque<(Name, u64, Task<Result<Bytes>>)>,
+    running: VecDeque<Fetch>,
+}
+
+/// An object whose download has begun.
+struct Fetch {
+    name: Name,
+    bytes: u64,
+    task: Task<Result<Bytes>>,
 }
 
 impl Download {
     /// Returns the next object's name, size and contents.
     pub(super) fn next(&mut self) -> Result<Option<(Name, u64, Bytes)>> {
-        let running_bytes = |download: &Self| download.running.iter().map(|(_, bytes, _)| bytes).sum::<u64>();
-        while self.running.len() < PREFETCH_OBJECTS
-            && running_bytes(self) < PREFETCH_BYTES
-            && let Some((name, bytes)) = self.waiting.pop_front()
-        {
-            self.running.push_back((name, bytes, self.client.fetch(name)));
+        while self.may_prefetch() {
+            let Some((name, bytes)) = self.waiting.pop_front() else { break };
+            let task = self.client.fetch(name);
+            self.running.push_back(Fetch { name, bytes, task });
         }
 
-        let Some((name, bytes, task)) = self.running.pop_front() else { return Ok(None) };
-        Ok(Some((name, bytes, task.wait()??)))
+        let Some(Fetch { name, bytes, task }) = self.running.pop_front() else { return Ok(None) };
+        let contents = task.wait()??;
+        Ok(Some((name, bytes, contents)))
+    }
+
+    fn may_prefetch(&self) -> bool {
+        let running_bytes: u64 = self.running.iter().map(|fetch| fetch.bytes).sum();
+        self.running.len() < PREFETCH_OBJECTS && running_bytes < PREFETCH_BYTES
     }
 }
 
@@ -107,13 +121,17 @@ pub(super) struct Task<T>(mpsc::Receiver<T>);
 impl Threads {
     pub(super) fn start() -> Result<Self> {
         let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        Ok(Self(Some(runtime.map_err(|error| Error::Backup(format!("can't start a thread: {error}")))?)))
+        let runtime = runtime.map_err(|error| Error::Backup(format!("can't start a thread: {error}")))?;
+        Ok(Self(Some(runtime)))
     }
 
     pub(super) fn spawn<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> Task<T> {
         let (sender, result) = mpsc::channel();
         if let Some(runtime) = &self.0 {
-            runtime.spawn(async move { drop(sender.send(work.await)) });
+            runtime.spawn(async move {
+                let output = work.await;
+                let _cancelled = sender.send(output);
+            });
         }
         Task(result)
     }

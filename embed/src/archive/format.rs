@@ -105,9 +105,11 @@ impl Segment {
     }
 
     pub(super) fn fingerprint_at(&self, index: u64) -> Option<Fingerprint> {
-        if self.runs.first()?.first().0 == index + 1 {
+        let is_previous = self.runs.first()?.first().0 == index + 1;
+        if is_previous {
             return self.previous;
         }
+
         let run = self.runs.iter().find(|run| run.last().0 >= index)?;
         run.iter().find(|entry| entry.id.index.0 == index).map(Fingerprint::of)
     }
@@ -150,10 +152,12 @@ impl Segment {
             runs.push(run);
         }
 
+        let ends_as_named = next.0 == name.last + 1 && contents.is_empty();
         let has_times = header.marks.last().is_some_and(|mark| mark.last == name.last);
-        if next.0 != name.last + 1 || !contents.is_empty() || !has_times {
+        if !ends_as_named || !has_times {
             return Err("it does not have the entries that its name states".into());
         }
+
         Ok(Self { runs, marks: header.marks, previous: header.previous, failed: header.failed, stored_bytes })
     }
 }

@@ -39,9 +39,10 @@ impl Keys {
 
         let mut identities = Vec::new();
         for word in words.map(unquote).filter(|word| !word.is_empty()) {
-            let identity = word.to_ascii_uppercase().parse::<Identity>();
-            identities
-                .push(identity.map_err(|_| format!("key {} {}", identities.len() + 1, diagnose(word)))?);
+            let Ok(identity) = word.to_ascii_uppercase().parse::<Identity>() else {
+                return Err(format!("key {} {}", identities.len() + 1, diagnose(word)));
+            };
+            identities.push(identity);
         }
 
         let recipient = identities.first().ok_or(format!("there is none. {HOW_TO_GENERATE}"))?.to_public();
@@ -78,13 +79,13 @@ impl Cipher for Keys {
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
         let object = Vec::with_capacity(HEADER_BYTES + bytes + bytes / BYTES_PER_TAG_BYTE);
         let encryptor = Encryptor::with_recipients(iter::once(&self.recipient as _));
+        let encryptor = encryptor.map_err(|error| error.to_string())?;
 
-        let written =
-            encryptor.map_err(|error| error.to_string())?.wrap_output(object).and_then(|mut writer| {
-                pieces.iter().try_for_each(|piece| writer.write_all(piece))?;
-                writer.finish()
-            });
-        written.map_err(|error| error.to_string())
+        let mut writer = encryptor.wrap_output(object).map_err(|error| error.to_string())?;
+        for piece in pieces {
+            writer.write_all(piece).map_err(|error| error.to_string())?;
+        }
+        writer.finish().map_err(|error| error.to_string())
     }
 
     fn decrypt(&self, position: usize, object: &[u8]) -> Result<Vec<u8>, String> {

@@ -177,18 +177,23 @@ impl Archive {
     /// # Errors
     /// [`Error::Backup`], which names the first object that is missing, damaged or encrypted with another key.
     pub fn verify(&self) -> Result<()> {
-        Reader::open_all(self)?.iter_mut().try_for_each(|reader| reader.verify(&mut |_| {}))
+        for reader in &mut Reader::open_all(self)? {
+            reader.verify(&mut |_| {})?;
+        }
+        Ok(())
     }
 
     /// Refuses an archive that would be moved or deleted with the `data` directory, or would hold its plaintext.
     #[doc(hidden)]
     pub fn check_apart_from(&self, data: &Path) -> Result<()> {
-        let Some((root, data)) = self.objects.directory().zip(path::absolute(data).ok()) else {
-            return Ok(());
-        };
-        if !root.starts_with(&data) && !data.starts_with(root) {
+        let Some(root) = self.objects.directory() else { return Ok(()) };
+        let Ok(data) = path::absolute(data) else { return Ok(()) };
+
+        let is_nested = root.starts_with(&data) || data.starts_with(root);
+        if !is_nested {
             return Ok(());
         }
+
         Err(Error::Config(format!(
             "the archive {} and the data directory {} must not contain each other. Put the archive on another disk",
             escape_path(root),
@@ -204,11 +209,13 @@ impl Archive {
                 "the archive's interval is {interval:?}, but must be from 100 ms to 1 h"
             )));
         }
+
         if *retention < *interval * 10 {
             return Err(Error::Config(format!(
                 "the archive's retention is {retention:?}, but must be at least ten times its interval of {interval:?}"
             )));
         }
+
         Ok(())
     }
 }

@@ -69,8 +69,10 @@ impl Name {
             _ => return None,
         };
 
+        // An object is read and deleted under the text that its name formats to, so no other spelling counts.
         let cluster = u64::from_str_radix(fields[0], 16).ok()?;
-        (name.text(cluster) == text).then_some((cluster, name))
+        let is_canonical = name.text(cluster) == text;
+        is_canonical.then_some((cluster, name))
     }
 
     pub(super) fn text(self, cluster: u64) -> String {

@@ -85,11 +85,12 @@ impl Objects {
         if names.is_empty() {
             return Ok(());
         }
+
         let names = names.iter().map(|name| name.text(cluster)).collect();
         self.bucket.delete(names).await.map_err(|why| self.failed("delete from", &why))
     }
 
-    /// Returns the object with these contents.
+    /// Returns the encrypted object whose contents are `pieces`.
     pub(super) async fn seal(
         &self,
         cluster: u64,
@@ -120,12 +121,12 @@ impl Objects {
             )));
         };
 
-        let object = self
-            .bucket
-            .get(&text)
-            .await
-            .map_err(|why| ReadError::Unavailable(self.failed("read from", &why)))?;
-        let object = object.ok_or_else(|| unusable("is missing"))?;
+        let object = match self.bucket.get(&text).await {
+            Ok(Some(object)) => object,
+            Ok(None) => return Err(unusable("is missing")),
+            Err(why) => return Err(ReadError::Unavailable(self.failed("read from", &why))),
+        };
+
         let decrypted = self.compute(move |cipher| cipher.decrypt(position, &object)).await;
         let plaintext = decrypted.map_err(ReadError::Unavailable)?;
         let plaintext = Bytes::from(plaintext.map_err(|why| self.damaged(cluster, name, &why))?);
@@ -156,6 +157,7 @@ impl Objects {
         if self.is_simulated() {
             return Ok(job(&*cipher));
         }
+
         spawn_blocking(move || job(&*cipher)).await.map_err(|error| error.to_string())
     }
 

@@ -11,7 +11,7 @@ use super::{
     catalog::{Catalog, Chain},
     download::{Client, Download, Threads},
     format::{Fingerprint, Manifest, TOLERANCE},
-    names::{BackupId, Name, micros, show, system_time},
+    names::{BackupId, Name, SegmentName, micros, show, system_time},
 };
 use crate::{
     error::{Error, Result},
@@ -65,11 +65,14 @@ impl Reader {
     pub fn open_all(archive: &Archive) -> Result<Vec<Self>> {
         let threads = Arc::new(Threads::start()?);
         let objects = archive.objects.clone();
-        let listed =
-            threads.spawn(async move { objects.list("", None).await }).wait()?.map_err(Error::Backup)?;
+        let listing = threads.spawn(async move { objects.list("", None).await });
+        let listed = listing.wait()?.map_err(Error::Backup)?;
 
         let mut catalogs: BTreeMap<u64, Catalog> = BTreeMap::new();
-        listed.into_iter().for_each(|object| catalogs.entry(object.cluster).or_default().add(object));
+        for object in listed {
+            catalogs.entry(object.cluster).or_default().add(object);
+        }
+
         let mut readers = Vec::new();
         for (cluster, catalog) in catalogs {
             let client = Client { objects: archive.objects.clone(), cluster, threads: threads.clone() };
@@ -83,9 +86,10 @@ impl Reader {
                 "{location} holds no archive. Give the location that the nodes were given"
             )));
         }
+
         let Some(chosen) = &archive.cluster else { return Ok(readers) };
-        match readers.iter().position(|reader| u64::from_str_radix(chosen.trim(), 16) == Ok(reader.cluster()))
-        {
+        let chosen_id = u64::from_str_radix(chosen.trim(), 16).ok();
+        match readers.iter().position(|reader| Some(reader.cluster()) == chosen_id) {
             Some(position) => Ok(vec![readers.swap_remove(position)]),
             None => Err(Error::Backup(format!(
                 "{location} has no cluster '{}', but {}",
@@ -157,8 +161,8 @@ impl Reader {
         let index = match moment {
             Moment::Index(index) => index,
             Moment::Time(time) => {
-                return self
-                    .index_at(micros(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()));
+                let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+                return self.index_at(micros(since_epoch));
             }
             Moment::End => self.last_index(),
         };
@@ -166,14 +170,17 @@ impl Reader {
         if self.chains.iter().any(|chain| chain.contains(index)) {
             return Ok(index);
         }
-        Err(self.uncovered(&match moment {
+
+        let what = match moment {
             Moment::End => format!(
                 "the last entry, at index {index}, cannot be restored, because earlier ones are missing"
             ),
             _ => format!("index {index} cannot be restored"),
-        }))
+        };
+        Err(self.uncovered(&what))
     }
 
+    /// Returns the index of the last entry that was committed by `time`.
     fn index_at(&self, time: u64) -> Result<u64> {
         // The archive cannot tell whether anything happened after its last segment.
         let reaches = |chain: &&Chain| chain.segments.iter().any(|segment| segment.time >= time);
@@ -182,37 +189,52 @@ impl Reader {
             chains.next().ok_or_else(|| self.uncovered(&format!("{} cannot be restored", show(time))))?;
 
         let Some(position) = chain.segments.iter().position(|segment| segment.time > time) else {
-            return Ok(chain
-                .segments
-                .iter()
-                .rfind(|it| it.has_time())
-                .map_or(chain.backup.index, |it| it.last));
+            let last_timed = chain.segments.iter().rfind(|segment| segment.has_time());
+            return Ok(last_timed.map_or(chain.backup.index, |segment| segment.last));
         };
+
         let (earlier, later) = chain.segments.split_at(position);
         let is_repeated = later.iter().any(|segment| segment.has_time() && segment.time + CLOCK_SKEW < time);
-        if is_repeated || chains.next().is_some() {
+        let is_in_another_chain = chains.next().is_some();
+        if is_repeated || is_in_another_chain {
             return Err(Error::Backup(format!(
                 "{} is ambiguous, because the cluster's clocks were set back. Choose an index instead",
                 show(time)
             )));
         }
 
-        let (mut index, mut known_until) = match earlier.iter().rfind(|segment| segment.has_time()) {
-            Some(previous) => (previous.last, previous.time),
-            None => (chain.backup.index, 0),
-        };
-        let name = chain.segments[position];
-        let segment = self.client.decode_segment(name, self.client.fetch(Name::Segment(name)).wait()??, 0)?;
+        self.index_within(chain.segments[position], earlier, chain.backup, time)
+    }
 
+    /// Finds `time` in the marks of the segment `name`, which follows `backup` and the `earlier` segments of its chain.
+    fn index_within(
+        &self,
+        name: SegmentName,
+        earlier: &[SegmentName],
+        backup: BackupId,
+        time: u64,
+    ) -> Result<u64> {
+        let contents = self.client.fetch(Name::Segment(name)).wait()??;
+        let segment = self.client.decode_segment(name, contents, 0)?;
+
+        // The last entry that is known to have been committed by `time`, and its own time.
+        let last_timed = earlier.iter().rfind(|segment| segment.has_time());
+        let mut index = last_timed.map_or(backup.index, |segment| segment.last);
+        let mut known_until = last_timed.map_or(0, |segment| segment.time);
+
+        // Segments may overlap, so the marks of entries that an earlier one has are skipped.
         let before = earlier.last().map_or(index, |segment| segment.last);
         for mark in segment.marks.iter().filter(|mark| mark.last > before) {
             if mark.time > time {
+                // The entries after `index` are left out, which is wrong if one was committed well before `time`.
                 let follows_unknown = index < before;
                 let earliest = if follows_unknown { 0 } else { mark.time.saturating_sub(mark.uncertainty) };
-                let earliest = earliest.max(known_until).max(chain.backup.time);
-                if earliest + TOLERANCE >= time {
+                let earliest = earliest.max(known_until).max(backup.time);
+                let is_within_tolerance = earliest + TOLERANCE >= time;
+                if is_within_tolerance {
                     break;
                 }
+
                 return Err(Error::Backup(format!(
                     "{} cannot be restored, because the entries {} to {} were committed at unknown times between {} and \
                      {}. Choose an index, such as {index} for the state before them, or another time",
@@ -223,9 +245,11 @@ impl Reader {
                     show(mark.time),
                 )));
             }
+
             index = mark.last;
             known_until = mark.time;
         }
+
         Ok(index)
     }
 
@@ -258,8 +282,9 @@ impl Reader {
         let name = Name::Manifest(id, parts);
         let damaged =
             |why: String| Error::Backup(self.client.objects.damaged(self.cluster(), name, &why).to_string());
-        let manifest =
-            Manifest::decode(self.client.fetch(name).wait()??).map_err(|error| damaged(error.to_string()))?;
+
+        let contents = self.client.fetch(name).wait()??;
+        let manifest = Manifest::decode(contents).map_err(|error| damaged(error.to_string()))?;
 
         let size_of = |number| self.catalog.parts.get(&(id, number)).copied().unwrap_or_default();
         Ok(FullBackup {
@@ -282,9 +307,11 @@ impl Reader {
         let oldest = self.chains.first().map_or(0, |chain| chain.backup.index);
         let start = earlier.map_or(oldest, |segment| segment.last.max(oldest));
 
+        // Reading resumes after each gap. The gaps are returned separately, and so are no errors.
         let gaps = self.catalog.gaps_after(start);
         let starts = iter::once(start).chain(gaps.clone().into_iter().map(|gap| *gap.end()));
-        (starts.flat_map(|index| Segments { gap: None, ..self.segments_after(index, None) }), gaps)
+        let segments = starts.flat_map(|index| Segments { gap: None, ..self.segments_after(index, None) });
+        (segments, gaps)
     }
 
     /// Returns the entries after `index`, which was appended in `term` if that is known.
@@ -292,8 +319,9 @@ impl Reader {
     pub fn segments_after(&self, index: u64, term: Option<u64>) -> Segments {
         let names = self.catalog.segments_after(index);
         let last = names.last().map_or(index, |segment| segment.last);
-        let gap = (Some(last) < self.catalog.last_index())
-            .then(|| self.uncovered(&format!("the entries after index {last} are missing")));
+
+        let has_gap = self.catalog.last_index().is_some_and(|end| end > last);
+        let gap = has_gap.then(|| self.uncovered(&format!("the entries after index {last} are missing")));
 
         let sized = names.iter().map(|name| (Name::Segment(*name), self.catalog.segments[name]));
         Segments { objects: self.client.download(sized), last: index, term, fingerprint: None, gap }
@@ -347,10 +375,12 @@ impl Source for FullBackup {
                 let Some((_, _, part)) = self.parts.next()? else { break };
                 self.part = part;
             }
+
             let bytes = self.part.len().min(out.len() - filled);
             self.part.copy_to_slice(&mut out[filled..filled + bytes]);
             filled += bytes;
         }
+
         Ok(filled)
     }
 }
@@ -377,15 +407,23 @@ impl Segments {
 
     fn read(&mut self) -> Result<Option<Segment>> {
         let Some((object @ Name::Segment(name), bytes, contents)) = self.objects.next()? else {
-            return self.gap.take().map_or(Ok(None), Err);
+            return match self.gap.take() {
+                Some(gap) => Err(gap),
+                None => Ok(None),
+            };
         };
+
         let client = &self.objects.client;
         let mut segment = client.decode_segment(name, contents, bytes)?;
+
+        // The segments of two leaders may overlap, and no entry may be applied twice.
         segment.start_at(self.last + 1);
 
+        // A copy of the cluster has the same id, and a restore must not mix the two histories (decision 63).
         let is_foreign = segment.previous.is_some_and(|previous| {
-            self.fingerprint.is_some_and(|own| own != previous)
-                || self.term.is_some_and(|own| own != previous.term)
+            let has_other_entry = self.fingerprint.is_some_and(|own| own != previous);
+            let has_other_term = self.term.is_some_and(|own| own != previous.term);
+            has_other_entry || has_other_term
         });
         if is_foreign {
             return Err(client.forked(object));

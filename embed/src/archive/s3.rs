@@ -52,7 +52,8 @@ impl S3 {
     pub(super) fn new(url: &Url) -> Result<Self, String> {
         let bucket =
             url.host_str().filter(|it| !it.is_empty()).ok_or("it has no bucket: write s3://BUCKET/PREFIX")?;
-        if !url.username().is_empty() || url.password().is_some() {
+        let has_credentials = !url.username().is_empty() || url.password().is_some();
+        if has_credentials {
             return Err("put the credentials into AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into());
         }
         if url.port().is_some() {
@@ -68,6 +69,7 @@ impl S3 {
                 _ => return Err(format!("the parameter '{name}' is neither 'region' nor 'endpoint'")),
             };
         }
+
         let builder = trim_settings(builder)?;
         check_endpoint(&builder)?;
         check_credentials(&builder)?;
@@ -98,23 +100,26 @@ fn trim_settings(mut builder: AmazonS3Builder) -> Result<AmazonS3Builder, String
         if value.chars().any(char::is_control) {
             return Err(format!("{name} has a line break or another control character"));
         }
+
         builder = builder.with_config(key, value);
     }
+
     Ok(builder)
 }
 
 fn check_endpoint(builder: &AmazonS3Builder) -> Result<(), String> {
     let endpoint =
         builder.get_config_value(&Key::S3Endpoint).or_else(|| builder.get_config_value(&Key::Endpoint));
-    let is_valid = |text: &String| {
-        let is_http = |url: Url| ["http", "https"].contains(&url.scheme()) && url.username().is_empty();
-        Url::parse(text).is_ok_and(is_http)
-            && text.parse::<reqwest::header::HeaderValue>().is_ok()
-            && !text.contains(' ')
-    };
-    if endpoint.as_ref().is_none_or(is_valid) {
+    let Some(endpoint) = endpoint else { return Ok(()) };
+
+    let is_http = |url: Url| ["http", "https"].contains(&url.scheme()) && url.username().is_empty();
+    let is_http_url = Url::parse(&endpoint).is_ok_and(is_http);
+    let has_valid_characters =
+        endpoint.parse::<reqwest::header::HeaderValue>().is_ok() && !endpoint.contains(' ');
+    if is_http_url && has_valid_characters {
         return Ok(());
     }
+
     Err("the endpoint must be a URL that starts with http:// or https://, without a user".into())
 }
 
@@ -143,10 +148,13 @@ impl Bucket for S3 {
     fn put(&self, name: &str, contents: Bytes) -> BoxFuture<Result<(), String>> {
         let store = self.store.clone();
         let path = self.path(name);
-        let patience = TIMEOUT + Duration::from_secs(contents.len() as u64 / MIN_BYTES_PER_SECOND);
+        let limit = TIMEOUT + Duration::from_secs(contents.len() as u64 / MIN_BYTES_PER_SECOND);
 
         Box::pin(async move {
-            within(patience, store.put(&path, contents.into())).await?.map(drop).map_err(|it| explain(&it))
+            match within(limit, store.put(&path, contents.into())).await? {
+                Ok(_) => Ok(()),
+                Err(error) => Err(explain(&error)),
+            }
         })
     }
 
@@ -156,7 +164,10 @@ impl Bucket for S3 {
 
         Box::pin(async move {
             match within(TIMEOUT, store.get(&path)).await? {
-                Ok(response) => Ok(Some(collect(response.into_stream()).await?.concat().into())),
+                Ok(response) => {
+                    let chunks = collect(response.into_stream()).await?;
+                    Ok(Some(chunks.concat().into()))
+                }
                 Err(Error::NotFound { .. }) => Ok(None),
                 Err(error) => Err(explain(&error)),
             }
@@ -189,10 +200,10 @@ impl Bucket for S3 {
     }
 }
 
-async fn within<T>(patience: Duration, request: impl Future<Output = T>) -> Result<T, String> {
+async fn within<T>(limit: Duration, request: impl Future<Output = T>) -> Result<T, String> {
     // A panic must be reported like any failure, and not end the uploads.
-    let result = timeout(patience, AssertUnwindSafe(request).catch_unwind()).await;
-    let result = result.map_err(|_| format!("it has not responded for {} s", patience.as_secs()))?;
+    let result = timeout(limit, AssertUnwindSafe(request).catch_unwind()).await;
+    let result = result.map_err(|_| format!("it has not responded for {} s", limit.as_secs()))?;
     result.map_err(|_| "the S3 client has panicked; check the variables that begin with AWS_".to_owned())
 }
 
@@ -217,6 +228,7 @@ fn explain(error: &Error) -> String {
     if let Some((_, advice)) = ADVICE.iter().find(|(sign, _)| text.contains(sign)) {
         text = format!("{advice}: {text}");
     }
+
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 

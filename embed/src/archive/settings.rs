@@ -33,6 +33,7 @@ impl Settings {
         let mut archive = self.open_location()?;
         archive.interval = self.interval.unwrap_or(archive.interval);
         archive.retention = self.retention.unwrap_or(archive.retention);
+
         archive.validate()?;
         Ok(archive)
     }
@@ -72,7 +73,9 @@ impl Settings {
 #[must_use]
 pub fn is_url(location: &str) -> bool {
     let location = trim(unquote(trim(location))).to_ascii_lowercase();
-    location.split_once(':').is_some_and(|(scheme, _)| !scheme.contains('/')) || location.starts_with("s3//")
+    let has_scheme = location.split_once(':').is_some_and(|(scheme, _)| !scheme.contains('/'));
+    let lacks_colon = location.starts_with("s3//");
+    has_scheme || lacks_colon
 }
 
 /// Returns whether a key was given in place of a location. It must not become a directory's name, or be shown as one.

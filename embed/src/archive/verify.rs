@@ -21,10 +21,16 @@ impl Reader {
 
     fn find_missing(&self) -> Result<()> {
         let first = self.first_index()?;
-        if self.catalog.manifests.keys().any(|id| self.catalog.missing_part(*id).is_some()) {
+
+        let lacks_part = self.catalog.manifests.keys().any(|id| self.catalog.missing_part(*id).is_some());
+        if lacks_part {
             return Err(self.uncovered("a full backup is incomplete"));
         }
-        self.segments_after(first, None).gap.map_or(Ok(()), Err)
+
+        match self.segments_after(first, None).gap {
+            Some(gap) => Err(gap),
+            None => Ok(()),
+        }
     }
 
     /// Implements [`Archive::verify`](super::Archive::verify). `advance` gets the size of what has been read.
@@ -33,7 +39,7 @@ impl Reader {
     /// The first problem.
     pub fn verify(&mut self, advance: &mut dyn FnMut(u64)) -> Result<()> {
         self.while_changing(|reader| {
-            // An old gap is for good, and must not hide damage to what can still be restored.
+            // Gaps are checked last: an old one is permanent, and must not hide damage to what can still be restored.
             let terms = reader.verify_backups(advance)?;
             reader.verify_segments(reader.first_index()?, &terms, advance)?;
             reader.find_missing()
@@ -44,15 +50,19 @@ impl Reader {
     fn while_changing(&mut self, mut check: impl FnMut(&Self) -> Result<()>) -> Result<()> {
         for _ in 0..RESTARTS {
             let Err(error) = check(self) else { return Ok(()) };
+
             let before = self.catalog.manifests.clone();
-            if self.list_again().is_err() || self.catalog.manifests == before {
+            let listed = self.list_again();
+            let has_changed = listed.is_ok() && self.catalog.manifests != before;
+            if !has_changed {
                 return Err(error);
             }
         }
+
         check(self)
     }
 
-    /// Returns the term at the index of each.
+    /// Reads every complete full backup. Returns the term of each one's last entry, by index.
     fn verify_backups(&self, advance: &mut dyn FnMut(u64)) -> Result<BTreeMap<u64, u64>> {
         let mut terms = BTreeMap::new();
         let mut buffer = vec![0; 1 << 20];
@@ -60,12 +70,16 @@ impl Reader {
         for id in self.catalog.backups() {
             let mut backup = self.backup(id)?;
             terms.insert(id.index, backup.snapshot.last.term.0);
-            while let read @ 1.. =
-                backup.read(&mut buffer).map_err(|error| Error::Backup(error.to_string()))?
-            {
+
+            loop {
+                let read = backup.read(&mut buffer).map_err(|error| Error::Backup(error.to_string()))?;
+                if read == 0 {
+                    break;
+                }
                 advance(read as u64);
             }
         }
+
         Ok(terms)
     }
 
@@ -83,21 +97,27 @@ impl Reader {
 
         while let Some((object @ Name::Segment(name), bytes, contents)) = download.next()? {
             let segment = self.client.decode_segment(name, contents, bytes)?;
-            let known = name.first - 1..=name.last;
 
+            // A segment also has the fingerprint of the entry before its first.
+            let known = name.first - 1..=name.last;
             let differs = |(index, entry): (&u64, &Fingerprint)| {
                 segment.fingerprint_at(*index).is_some_and(|it| it != *entry)
             };
             let has_other_term = |(index, term): (&u64, &u64)| {
                 segment.fingerprint_at(*index).is_some_and(|it| it.term != *term)
             };
-            if last_entries.range(known.clone()).any(differs) || terms.range(known).any(has_other_term) {
+            let contradicts_segment = last_entries.range(known.clone()).any(differs);
+            let contradicts_backup = terms.range(known).any(has_other_term);
+            if contradicts_segment || contradicts_backup {
                 return Err(self.client.forked(object));
             }
 
-            last_entries.extend(segment.fingerprint_at(name.last).map(|entry| (name.last, entry)));
+            if let Some(entry) = segment.fingerprint_at(name.last) {
+                last_entries.insert(name.last, entry);
+            }
             advance(bytes);
         }
+
         Ok(())
     }
 }
