@@ -57,6 +57,7 @@ impl<S: Service> Replay<S> {
     /// [`Error::Replay`] if the command of a pending timer does not decode as `T::Command`.
     pub fn to_tables<T: TableService>(&self) -> Result<Replay<Tables<T>>> {
         self.check_chosen()?;
+
         let scratch = Scratch::new(Contents::Tables)?;
         let mut replica = new_replica(false, |sinks| {
             scratch::open(scratch.state_dir(), &[], &scratch::open_tables::<T>, sinks)
@@ -68,6 +69,7 @@ impl<S: Service> Replay<S> {
         adopted.map_err(|error| {
             Error::Replay(format!("the release with tables cannot take this state over: {error}"))
         })?;
+
         Ok(Replay::detached(replica, Some(scratch), self.at.clone(), self.cluster))
     }
 }
@@ -85,11 +87,13 @@ impl<T: TableService> Replay<Tables<T>> {
 
         let written = self.replica.machine_mut().change(|rows| rows.write(write));
         let result = written.map_err(|error| Error::Replay(format!("nothing was written: {error}")))?;
+
         self.checkpoint()?;
         Ok(result)
     }
 }
 
+/// Converts the reply that an idempotency key has kept to the `Result` that tables reply with.
 fn reply_for_tables<T: TableService>(reply: &[u8]) -> Bytes {
     let has_no_value = matches!(reply, [FAILED_STEP | FAILURE, ..]);
     if has_no_value || decode::<Result<T::Reply, T::Error>>(reply).is_ok() {

@@ -129,10 +129,12 @@ impl History {
     /// [`Error::Backup`](crate::Error::Backup) if a node runs on the directory, or the data is missing or damaged.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
-        Ok(Self::of(match path.is_dir() {
-            true => Source::Node(Box::new(StoppedNode::open(path)?)),
-            false => Source::Backup(Backup::open(path)?),
-        }))
+        let source = if path.is_dir() {
+            Source::Node(Box::new(StoppedNode::open(path)?))
+        } else {
+            Source::Backup(Backup::open(path)?)
+        };
+        Ok(Self::of(source))
     }
 
     /// Opens an archive. Its cluster may still be running, but later uploads are not seen.
@@ -153,7 +155,9 @@ impl History {
     /// # Errors
     /// If this is no directory, or its log no longer reaches back to the backup.
     pub fn with_backup(mut self, file: impl Into<PathBuf>) -> Result<Self> {
-        self.source.stopped_node()?.add_backup(Backup::open(&file.into())?)?;
+        let node = self.source.stopped_node()?;
+        let backup = Backup::open(&file.into())?;
+        node.add_backup(backup)?;
         Ok(self)
     }
 

@@ -72,6 +72,16 @@ enum Stop {
     Clock(SystemTime),
 }
 
+impl Stop {
+    const fn is_reached_at(self, index: u64) -> bool {
+        match self {
+            Self::Index(last) => last <= index,
+            // Only the next entry can tell.
+            Self::Clock(_) => false,
+        }
+    }
+}
+
 impl<S: Replicate> Replay<S> {
     /// `new` returns the state machine. For a state on disk it opens `scratch`, with files from one of the identities.
     pub(super) fn begin(
@@ -80,22 +90,31 @@ impl<S: Replicate> Replay<S> {
         new: impl FnOnce(Sinks<S>, &[Identity]) -> Result<S::Machine>,
     ) -> Result<Self> {
         let History { mut source, start, compares } = history;
-        let base = source.base(start.map(|moment| source.index_of(moment)).transpose()?.flatten())?;
+        let start_index = match start {
+            Some(moment) => source.index_of(moment)?,
+            None => None,
+        };
+        let base = source.base(start_index)?;
 
         let mut identities = Vec::new();
         if let Base::Files(dir) = &base {
-            let on_disk = "has a state on disk: use `replay_tables` or `replay_engine`";
-            scratch
-                .as_ref()
-                .ok_or_else(|| Error::Replay(format!("{} {on_disk}", source.name())))?
-                .copy_from(dir)?;
+            let Some(scratch) = &scratch else {
+                return Err(Error::Replay(format!(
+                    "{} has a state on disk: use `replay_tables` or `replay_engine`",
+                    source.name()
+                )));
+            };
+            scratch.copy_from(dir)?;
             identities = source.stopped_node()?.identities();
         }
         let mut replica = new_replica(compares, |sinks| new(sinks, &identities))?;
 
         let (at, time) = match base {
             Base::Empty(at) => (at, None),
-            Base::Files(_) => (source.stopped_node()?.resume_at(replica.applied())?, None),
+            Base::Files(_) => {
+                let at = source.stopped_node()?.resume_at(replica.applied())?;
+                (at, None)
+            }
             Base::Stored { at, mut state, time } => {
                 let restored = catch(|| replica.restore(&mut *state));
                 let restored = restored.unwrap_or_else(|panic| Err(format!("it {panic}").into()));
@@ -108,7 +127,10 @@ impl<S: Replicate> Replay<S> {
         replay.tape = Tape::new(Some(source.log_after(&replay.at)));
         replay.source = Some(source);
         replay.time = time;
-        start.map_or(Ok(()), |moment| replay.skip_to(moment))?;
+
+        if let Some(moment) = start {
+            replay.skip_to(moment)?;
+        }
         Ok(replay)
     }
 
@@ -160,7 +182,8 @@ impl<S: Replicate> Replay<S> {
     /// [`Error::Backup`] if the history does not reach that moment without a gap, or cannot be read. [`Error::Replay`] if
     /// the replay is past it, if a step panics that did not in the cluster, or if the state is not the confirmed one.
     pub fn skip_to(&mut self, moment: Moment) -> Result<()> {
-        self.advance(self.stop_at(moment)?, None)
+        let stop = self.stop_at(moment)?;
+        self.advance(stop, None)
     }
 
     /// Writes the state to `file`, which must not exist, for [`Builder::restore`](crate::Builder::restore). It includes the
@@ -181,10 +204,10 @@ impl<S: Replicate> Replay<S> {
         }
 
         self.checkpoint()?;
-        let state = self
-            .replica
-            .freeze_unchecked()
-            .ok_or_else(|| Error::Backup("the state cannot be copied".into()))?;
+        let Some(state) = self.replica.freeze_unchecked() else {
+            return Err(Error::Backup("the state cannot be copied".into()));
+        };
+
         let identity = Identity { cluster: self.cluster, node: NodeId(1) };
         let header = ArchiveHeader { identity, group: GroupId::default(), snapshot: self.at.clone() };
         write_verified(file, &header, &*state)?.publish_new(file)
@@ -201,22 +224,27 @@ impl<S: Replicate> Replay<S> {
 
     fn stop_at(&self, moment: Moment) -> Result<Stop> {
         let source = self.source()?;
-        let (stop, is_past) = match (source.index_of(moment)?, moment) {
-            (Some(index), _) => (Stop::Index(index), index < self.index()),
-            (None, Moment::Time(time)) if S::PrivateAdapter::KIND.uses_context() => {
-                (Stop::Clock(time), self.time().is_some_and(|now| now > time))
-            }
-            (None, _) => {
-                let name = source.name();
-                return Err(Error::Backup(format!(
-                    "{name} has no times for an `App`. Choose an index, or use an archive"
-                )));
-            }
+        let stop = if let Some(index) = source.index_of(moment)? {
+            Stop::Index(index)
+        } else if let Moment::Time(time) = moment
+            && S::PrivateAdapter::KIND.uses_context()
+        {
+            Stop::Clock(time)
+        } else {
+            let name = source.name();
+            return Err(Error::Backup(format!(
+                "{name} has no times for an `App`. Choose an index, or use an archive"
+            )));
         };
 
+        let is_past = match stop {
+            Stop::Index(index) => index < self.index(),
+            Stop::Clock(time) => self.time().is_some_and(|now| now > time),
+        };
         if !is_past {
             return Ok(stop);
         }
+
         Err(Error::Replay(format!(
             "that moment is before {}, where this replay is. Open the history again. If it begins there, use an archive, or \
              add an earlier backup",
@@ -226,7 +254,8 @@ impl<S: Replicate> Replay<S> {
 
     fn advance(&mut self, stop: Stop, mut viewer: Option<&mut dyn Viewer<S::Machine>>) -> Result<()> {
         self.has_chosen_moment = true;
-        while !matches!(stop, Stop::Index(last) if last <= self.index()) {
+
+        while !stop.is_reached_at(self.index()) {
             let next = self.index() + 1;
             let Some((entry, time)) = self.tape.peek(next, &mut self.replica)? else {
                 return self.check_end(stop);
@@ -234,7 +263,8 @@ impl<S: Replicate> Replay<S> {
 
             if let Stop::Clock(limit) = stop {
                 let entry = entry.clone();
-                if self.service_time(Some(&entry)).is_some_and(|time| time > limit) {
+                let is_too_late = self.service_time(Some(&entry)).is_some_and(|time| time > limit);
+                if is_too_late {
                     return self.check_start(limit);
                 }
             }
@@ -242,16 +272,20 @@ impl<S: Replicate> Replay<S> {
             let Some(entry) = self.tape.take() else { break };
             self.time = time;
             self.limit_hashing(stop);
-            viewer.iter_mut().for_each(|viewer| viewer.set_time(time));
+            if let Some(viewer) = &mut viewer {
+                viewer.set_time(time);
+            }
 
             let runner = viewer.as_deref_mut().map(|viewer| viewer as &mut dyn Runner<S::Machine>);
             if let Err(why) = self.apply(&entry, runner) {
                 return Err(self.fail(why));
             }
+
             if viewer.as_ref().is_some_and(|viewer| viewer.has_seen_enough()) {
                 break;
             }
         }
+
         Ok(())
     }
 
@@ -262,7 +296,9 @@ impl<S: Replicate> Replay<S> {
 
         let applied = catch(|| match entry.kind {
             EntryKind::Noop => {}
-            EntryKind::Command => drop(replica.apply_with(entry, runner)),
+            EntryKind::Command => {
+                let _reply = replica.apply_with(entry, runner);
+            }
             EntryKind::Membership => {
                 // It was validated when its run was parsed.
                 if let Ok(membership) = Membership::decode(&entry.payload) {
@@ -274,8 +310,12 @@ impl<S: Replicate> Replay<S> {
         applied.map_err(|panic| format!("the entry at index {index} {panic}"))?;
 
         let failed = |error: StateError| format!("the entry at index {index} cannot be applied: {error}");
-        if let Some(why) = replica.apply_error().map(failed).or_else(|| replica.departure(&mut self.matched))
-        {
+        if let Some(error) = replica.apply_error() {
+            return Err(failed(error));
+        }
+
+        let departure = replica.departure(&mut self.matched);
+        if let Some(why) = departure {
             return Err(why);
         }
         self.hash_time += replica.take_hash_time();
@@ -286,11 +326,13 @@ impl<S: Replicate> Replay<S> {
 
     /// A large state takes too long to hash for each second of its history. The last comparison is always checked.
     fn limit_hashing(&mut self, stop: Stop) {
-        let is_over_budget = || self.hash_time - HASH_ALLOWANCE > self.began.elapsed() / TIME_PER_HASH_TIME;
+        let is_over_budget = || {
+            self.hash_time > HASH_ALLOWANCE
+                && self.hash_time - HASH_ALLOWANCE > self.began.elapsed() / TIME_PER_HASH_TIME
+        };
+
         let first_to_check = match stop {
-            Stop::Index(last) if self.hash_time > HASH_ALLOWANCE && is_over_budget() => {
-                self.tape.last_confirmed_by(last)
-            }
+            Stop::Index(last) if is_over_budget() => self.tape.last_confirmed_by(last),
             Stop::Index(_) | Stop::Clock(_) => 0,
         };
         self.replica.skip_comparisons_before(first_to_check);
@@ -298,9 +340,11 @@ impl<S: Replicate> Replay<S> {
 
     /// Checks that running out of entries has reached `stop`.
     fn check_end(&self, stop: Stop) -> Result<()> {
-        if matches!(stop, Stop::Clock(time) if self.time() == Some(time)) {
+        let ends_at_stop = matches!(stop, Stop::Clock(time) if self.time() == Some(time));
+        if ends_at_stop {
             return Ok(());
         }
+
         Err(Error::Backup(format!(
             "{} ends at {}, and cannot tell what happened later. For its last state, use `Moment::End`",
             self.source()?.name(),
@@ -313,6 +357,7 @@ impl<S: Replicate> Replay<S> {
         if self.time().is_some() {
             return Ok(());
         }
+
         let time = humantime::format_rfc3339_micros(time.max(SystemTime::UNIX_EPOCH));
         Err(Error::Backup(format!(
             "{time} is before the first entry of {} that has a time",
@@ -327,7 +372,9 @@ impl<S: Replicate> Replay<S> {
             Some(entry) => timeline.time_in(entry.id, self.replica.envelope_of(entry)?),
             None => timeline.now(),
         };
-        (S::PrivateAdapter::KIND.uses_context() && !time.is_zero()).then(|| SystemTime::UNIX_EPOCH + time)
+
+        let has_time = S::PrivateAdapter::KIND.uses_context() && !time.is_zero();
+        has_time.then(|| SystemTime::UNIX_EPOCH + time)
     }
 
     fn describe_position(&self) -> String {
@@ -338,17 +385,25 @@ impl<S: Replicate> Replay<S> {
     // ---- failures ----
 
     pub(super) fn check_usable(&self) -> Result<()> {
-        self.failure.clone().map_or(Ok(()), Err)
+        match &self.failure {
+            Some(failure) => Err(failure.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Keeps the oldest state from being taken for the latest.
     pub(super) fn check_chosen(&self) -> Result<()> {
         self.check_usable()?;
-        let Some(source) = self.source.as_ref().filter(|_| !self.has_chosen_moment) else { return Ok(()) };
+        if self.has_chosen_moment {
+            return Ok(());
+        }
+
+        let Some(source) = &self.source else { return Ok(()) };
         let last = source.last_index()?;
         if last == self.index() {
             return Ok(());
         }
+
         Err(Error::Replay(format!(
             "this replay is still at {}, where it began, and the history goes on to index {last}. Choose a moment with \
              `start_at` or `skip_to`, such as `Moment::End`",
@@ -358,7 +413,9 @@ impl<S: Replicate> Replay<S> {
 
     /// Keeps a state that is wrong or half changed from being used.
     pub(super) fn fail(&mut self, why: String) -> Error {
-        self.failure.insert(Error::Replay(why)).clone()
+        let error = Error::Replay(why);
+        self.failure = Some(error.clone());
+        error
     }
 
     /// Ends the history here, because the state is about to be changed by other means.
@@ -369,9 +426,13 @@ impl<S: Replicate> Replay<S> {
 
     pub(super) fn checkpoint(&mut self) -> Result<()> {
         let Some(scratch) = &mut self.scratch else { return Ok(()) };
-        let written = scratch.checkpoint(&mut self.replica, self.at.last);
-        written
-            .map_err(|error| self.fail(format!("can't write the state to the temporary directory: {error}")))
+
+        match scratch.checkpoint(&mut self.replica, self.at.last) {
+            Ok(()) => Ok(()),
+            Err(error) => {
+                Err(self.fail(format!("can't write the state to the temporary directory: {error}")))
+            }
+        }
     }
 }
 
@@ -381,7 +442,8 @@ impl<S: Typed> Replay<S> {
     /// # Errors
     /// As [`Replay::skip_to`].
     pub fn run_until(&mut self, moment: Moment, mut visit: impl FnMut(&Step<'_, S>)) -> Result<u64> {
-        self.show_steps(self.stop_at(moment)?, &mut |step| {
+        let stop = self.stop_at(moment)?;
+        self.show_steps(stop, &mut |step| {
             visit(step);
             false
         })
@@ -393,11 +455,14 @@ impl<S: Typed> Replay<S> {
     /// # Errors
     /// As [`Replay::skip_to`]. Also if the history has no step at all, so that `None` always means that steps were checked.
     pub fn find_map<T>(&mut self, mut find: impl FnMut(&Step<'_, S>) -> Option<T>) -> Result<Option<T>> {
+        let end = Stop::Index(self.source()?.last_index()?);
+
         let mut found = None;
-        self.show_steps(Stop::Index(self.source()?.last_index()?), &mut |step| {
+        self.show_steps(end, &mut |step| {
             found = find(step);
             found.is_some()
         })?;
+
         if self.has_shown_steps { Ok(found) } else { Err(self.no_steps()) }
     }
 
@@ -419,17 +484,23 @@ impl<S: Typed> Replay<S> {
     /// [`Error::Replay`] if a node would refuse this release, or the switch to its version.
     pub fn migrate(&mut self) -> Result<Option<Duration>> {
         self.check_chosen()?;
+
         let checked = catch(|| self.replica.check_upgrade())
             .unwrap_or_else(|panic| Err(format!("checking it {panic}")));
         checked.map_err(|why| Error::Replay(format!("the upgrade to this release would fail: {why}")))?;
+
         if self.version() >= S::PrivateAdapter::VERSION {
             return Ok(None);
         }
 
         self.detach();
         let began = Instant::now();
-        let panic = catch(|| self.replica.upgrade(self.at.last)).err().map(|panic| panic.to_string());
-        match panic.or_else(|| self.replica.apply_error().map(|error| error.to_string())) {
+        let failure = match catch(|| self.replica.upgrade(self.at.last)) {
+            Ok(()) => self.replica.apply_error().map(|error| error.to_string()),
+            Err(panic) => Some(panic.to_string()),
+        };
+
+        match failure {
             Some(why) => Err(self.fail(format!("the migration has failed after its rehearsal: {why}"))),
             None => Ok(Some(began.elapsed())),
         }
@@ -448,6 +519,7 @@ impl<S: Typed> Replay<S> {
         look: impl FnOnce(&S::State, &dyn Fn() -> Option<u64>) -> R,
     ) -> Result<R> {
         self.check_usable()?;
+
         let mut result = None;
         if let Some(parts) = S::PrivateAdapter::parts(self.replica.machine()) {
             S::PrivateAdapter::inspect(parts.target, |state, hash| result = Some(look(state, hash)))
@@ -462,7 +534,8 @@ impl<S: Typed> Replay<S> {
         index: u64,
         visit: &mut dyn FnMut(&Step<'_, S>) -> bool,
     ) -> Result<u64> {
-        self.show_steps(self.stop_at(Moment::Index(index))?, visit)
+        let stop = self.stop_at(Moment::Index(index))?;
+        self.show_steps(stop, visit)
     }
 
     fn show_steps(&mut self, stop: Stop, visit: &mut dyn FnMut(&Step<'_, S>) -> bool) -> Result<u64> {
@@ -470,11 +543,12 @@ impl<S: Typed> Replay<S> {
         let result = self.advance(stop, Some(&mut steps));
         self.has_shown_steps |= steps.count > 0;
 
-        // A read of tables that fails unwinds too, and has then failed the replay.
-        match (result, steps.panic) {
-            (Ok(()), Some(panic)) => panic.resume(),
-            (result, _) => result.map(|()| steps.count),
+        // The error comes before the panic: a read of tables that fails unwinds too, and has then failed the replay.
+        result?;
+        if let Some(panic) = steps.panic {
+            panic.resume();
         }
+        Ok(steps.count)
     }
 
     pub(super) fn no_steps(&self) -> Error {
@@ -508,8 +582,9 @@ pub(super) fn new_replica<S: Replicate>(
     record_panic_locations();
     let sinks = Sinks::new(Publisher::new(1), Arc::default(), None);
     let monitor = sinks.monitor.clone();
-    let replica =
-        Replica::new::<S>(new(sinks)?, monitor).map_err(|error| Error::Replay(error.to_string()))?;
+
+    let machine = new(sinks)?;
+    let replica = Replica::new::<S>(machine, monitor).map_err(|error| Error::Replay(error.to_string()))?;
     Ok(replica.offline(compares))
 }
 
@@ -517,7 +592,7 @@ fn cannot_load(source: &Source, at: LogId, error: StateError) -> Error {
     match error.downcast::<Error>() {
         Ok(of_archive) => *of_archive,
         Err(error) => {
-            // The replica advises a node, and each way to start one has its counterpart here.
+            // The replica's advice names the `start` methods of a node. Each has a `replay` method as its counterpart.
             let why = error.to_string().replace("start the node with", "use").replace("`start", "`replay");
             Error::Replay(format!("can't load the state at index {} from {}: {why}", at.index, source.name()))
         }

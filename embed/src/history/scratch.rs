@@ -70,10 +70,12 @@ impl Scratch {
         bytes: usize,
     ) -> Result<(), StateError> {
         self.bytes += bytes;
-        if self.bytes < CHECKPOINT_BYTES && self.began.elapsed() < CHECKPOINT_TIME {
-            return Ok(());
+
+        let is_due = self.bytes >= CHECKPOINT_BYTES || self.began.elapsed() >= CHECKPOINT_TIME;
+        if is_due {
+            self.begin_checkpoint(replica, at)?;
         }
-        self.begin_checkpoint(replica, at)
+        Ok(())
     }
 
     /// Writes all changes, and returns once they are on disk.
@@ -92,9 +94,13 @@ impl Scratch {
         at: LogId,
     ) -> Result<(), StateError> {
         self.finish_checkpoint()?;
-        if let Some(pending) = replica.begin_scratch_checkpoint(at)? {
-            self.running = Some(thread::Builder::new().name("quorate-replay".into()).spawn(pending)?);
+
+        let pending = replica.begin_scratch_checkpoint(at)?;
+        if let Some(pending) = pending {
+            let running = thread::Builder::new().name("quorate-replay".into()).spawn(pending)?;
+            self.running = Some(running);
         }
+
         self.began = Instant::now();
         self.bytes = 0;
         Ok(())

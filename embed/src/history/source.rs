@@ -99,10 +99,16 @@ impl Source {
             Self::Node(node) => node.base(index),
             Self::Backup(backup) => backup.base(),
             Self::Archive(reader) => {
-                let backup = reader.backup_for(index.map_or_else(|| reader.first_index(), Ok)?)?;
+                let index = match index {
+                    Some(index) => index,
+                    None => reader.first_index()?,
+                };
+
+                let backup = reader.backup_for(index)?;
                 if !backup.is_application {
                     return Err(of_server("the archive"));
                 }
+
                 Ok(Base::Stored {
                     at: backup.snapshot.clone(),
                     time: Some(backup.time),
@@ -141,11 +147,13 @@ impl Backup {
         if path.to_string_lossy().contains("://") {
             return Err(Error::Backup("open the URL of an archive with `History::from_archive`".into()));
         }
+
         let mut reader = read(path)?;
         reader.verify().map_err(|error| unreadable(path, &error))?;
         if !is_application(&mut reader) {
             return Err(of_server(&escape_path(path)));
         }
+
         Ok(Self { path: path.to_owned(), header: reader.header().clone() })
     }
 

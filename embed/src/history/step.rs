@@ -117,9 +117,12 @@ impl<'a, S: Replicate> Steps<'a, S> {
 
 impl<S: Typed> Watcher<S> for Steps<'_, S> {
     fn begin(&mut self, step: confirm::Step, input: Input<'_>) {
+        if self.is_done {
+            return;
+        }
+
         let decode = |encoded| catch(|| codec::decode(encoded).ok()).ok().flatten();
         let decoded = match input {
-            _ if self.is_done => return,
             Input::Command(encoded) => decode(encoded).map_or(Decoded::Unknown, Decoded::Command),
             Input::Timer(encoded) => decode(encoded).map_or(Decoded::Unknown, Decoded::Timer),
             Input::Migration(version) => Decoded::Migration(version),
@@ -137,14 +140,18 @@ impl<S: Typed> Watcher<S> for Steps<'_, S> {
             Decoded::Migration(version) => Cause::Migration(*version),
             Decoded::Unknown => Cause::Unknown,
         };
-        let time = self.time.or_else(|| (!now.is_zero()).then(|| SystemTime::UNIX_EPOCH + now));
+        let service_time = || (!now.is_zero()).then(|| SystemTime::UNIX_EPOCH + now);
+        let time = self.time.or_else(service_time);
         let step = Step { index, position, time, cause, reply, events, state, failure, hash, timers };
 
         self.count += 1;
-        self.is_done = catch(|| (self.visit)(&step)).unwrap_or_else(|panic| {
-            self.panic = Some(panic);
-            true
-        });
+        match catch(|| (self.visit)(&step)) {
+            Ok(is_done) => self.is_done = is_done,
+            Err(panic) => {
+                self.panic = Some(panic);
+                self.is_done = true;
+            }
+        }
     }
 }
 

@@ -48,21 +48,14 @@ impl StoppedNode {
         if let Some(problem) = found.problem() {
             return Err(failed(&format_args!("{problem}. Use the directory of another node")));
         }
+
         let group = found.groups.first().ok_or_else(|| failed(&"the store has no Raft group"))?.clone();
-        if !holds_application(&inspector, &group).map_err(|error| failed(&error))? {
+        let is_application = holds_application(&inspector, &group).map_err(|error| failed(&error))?;
+        if !is_application {
             return Err(of_server(&escape_path(dir)));
         }
 
-        // What a sole voter has stored is committed, and so is what a snapshot includes.
-        let sole_voter = [found.identity.node];
-        let is_alone = group.membership().voters() == sole_voter && group.membership().outgoing().is_empty();
-        let was_alone =
-            group.memberships.last().is_none_or(|(index, _)| *index <= inspector.commit_hint(group.group));
-        let snapshots = group.snapshots.iter().filter(|it| it.published).map(|it| it.last.index);
-        let known =
-            snapshots.chain([inspector.commit_hint(group.group), group.base.index]).max().unwrap_or_default();
-        let last = if is_alone && was_alone { group.last.index } else { known.min(group.last.index) };
-
+        let last = last_committed(&inspector, &group);
         Ok(Self { dir: dir.to_owned(), inspector, group, last, backup: None })
     }
 
@@ -70,7 +63,7 @@ impl StoppedNode {
         self.inspector.inspection().identity.cluster
     }
 
-    /// Returns those under which the node may have written its state on disk.
+    /// Returns the identities under which the node may have written its state on disk.
     pub(super) fn identities(&self) -> Vec<Identity> {
         let found = self.inspector.inspection();
         let former = found.formerly.map(|cluster| Identity { cluster, ..found.identity });
@@ -90,60 +83,90 @@ impl StoppedNode {
     }
 
     pub(super) fn add_backup(&mut self, backup: Backup) -> Result<()> {
-        let at = backup.header.snapshot.last;
-        let is_same_cluster = self.identities().iter().any(|it| it.cluster == backup.header.identity.cluster);
-        let (first, last) = (self.group.base.index, self.group.last.index);
-
-        let why = if !is_same_cluster {
-            "it is a backup of another cluster".to_owned()
-        } else if self.term_at(at.index) != Some(at.term) {
-            format!("it is at index {}, and the log goes from index {first} to {last}", at.index)
-        } else {
-            self.last = self.last.max(at.index);
-            self.backup = Some(backup);
-            return Ok(());
+        let refuse = |why: &str| {
+            Error::Backup(format!(
+                "{} does not continue {}: {why}",
+                escape_path(&self.dir),
+                escape_path(&backup.path)
+            ))
         };
-        Err(Error::Backup(format!(
-            "{} does not continue {}: {why}",
-            escape_path(&self.dir),
-            escape_path(&backup.path)
-        )))
+
+        let is_same_cluster = self.identities().iter().any(|it| it.cluster == backup.header.identity.cluster);
+        if !is_same_cluster {
+            return Err(refuse("it is a backup of another cluster"));
+        }
+
+        let at = backup.header.snapshot.last;
+        if !self.has_entry(at) {
+            let first = self.group.base.index;
+            let last = self.group.last.index;
+            let why = format!("it is at index {}, and the log goes from index {first} to {last}", at.index);
+            return Err(refuse(&why));
+        }
+
+        // What a backup includes is committed.
+        self.last = self.last.max(at.index);
+        self.backup = Some(backup);
+        Ok(())
     }
 
     /// See [`Source::base`](super::source::Source::base).
     pub(super) fn base(&self, index: Option<u64>) -> Result<Base> {
-        let is_usable = |at: &LogId| self.term_at(at.index) == Some(at.term);
-        let whole = self
-            .group
-            .snapshots
-            .iter()
-            .filter(|it| it.published && it.info.as_ref().is_some_and(|it| !it.is_marker()));
-        let backup = self.backup.as_ref().map(|backup| backup.header.snapshot.last);
-        let complete_log = (self.group.base == LogId::ZERO).then_some(LogId::ZERO);
+        let states = self.stored_states();
+        let nearest = index.and_then(|index| states.iter().rfind(|at| at.index.0 <= index));
 
-        let mut candidates: Vec<LogId> =
-            whole.map(|it| it.last).filter(is_usable).chain(backup).chain(complete_log).collect();
-        candidates.sort_by_key(|at| at.index);
-        let nearest = candidates.iter().rev().find(|at| index.is_some_and(|index| at.index.0 <= index));
+        let Some(&at) = nearest.or(states.first()) else {
+            if has_state(&self.dir, Contents::Database) {
+                return Ok(Base::Files(self.dir.clone()));
+            }
+            return Err(self.lacks_state());
+        };
 
-        match (nearest.or(candidates.first()).copied(), &self.backup) {
-            (Some(LogId::ZERO), _) => Ok(Base::Empty(self.position(LogId::ZERO))),
-            (chosen, Some(file)) if chosen == backup => file.base(),
-            (Some(at), _) => match self.inspector.snapshot(self.group.group, at) {
-                Ok(Some(reader)) => Ok(stored(reader)),
-                Ok(None) => Err(self.lacks_state()),
-                Err(error) => Err(Error::Backup(error.to_string())),
-            },
-            (None, _) if has_state(&self.dir, Contents::Database) => Ok(Base::Files(self.dir.clone())),
-            (None, _) => Err(self.lacks_state()),
+        if at == LogId::ZERO {
+            return Ok(Base::Empty(self.position(LogId::ZERO)));
         }
+        if let Some(backup) = &self.backup
+            && backup.header.snapshot.last == at
+        {
+            return backup.base();
+        }
+
+        match self.inspector.snapshot(self.group.group, at) {
+            Ok(Some(reader)) => Ok(stored(reader)),
+            Ok(None) => Err(self.lacks_state()),
+            Err(error) => Err(Error::Backup(error.to_string())),
+        }
+    }
+
+    /// Returns the positions of the states from which the log continues, oldest first: whole snapshots, the backup, and the
+    /// empty state if the log is complete.
+    fn stored_states(&self) -> Vec<LogId> {
+        let mut states = Vec::new();
+        for snapshot in &self.group.snapshots {
+            let is_whole = snapshot.info.as_ref().is_some_and(|info| !info.is_marker());
+            if snapshot.published && is_whole && self.has_entry(snapshot.last) {
+                states.push(snapshot.last);
+            }
+        }
+
+        if let Some(backup) = &self.backup {
+            states.push(backup.header.snapshot.last);
+        }
+        if self.group.base == LogId::ZERO {
+            states.push(LogId::ZERO);
+        }
+
+        states.sort_by_key(|at| at.index);
+        states
     }
 
     /// Returns the position of the state on disk, whose checkpoint is at `applied`.
     pub(super) fn resume_at(&mut self, applied: LogId) -> Result<Snapshot> {
-        if self.term_at(applied.index) != Some(applied.term) {
+        if !self.has_entry(applied) {
             return Err(self.lacks_state());
         }
+
+        // What has been applied is committed.
         self.last = self.last.max(applied.index);
         Ok(self.position(applied))
     }
@@ -162,22 +185,35 @@ impl StoppedNode {
         let mut next = index.next();
 
         Box::new(iter::from_fn(move || {
+            if next > last {
+                return None;
+            }
+
             let load = Load { id: LoadId::default(), first: next, last, max_bytes: LOAD_BYTES };
-            Some(match reader.as_ref().filter(|_| next <= last)?.load(group, &load) {
-                Ok(Loaded::Entries(runs)) if !runs.is_empty() => {
-                    next = runs.last()?.last().next();
-                    Ok(Segment::untimed(runs.into_iter().collect()))
-                }
-                Ok(_) => Err(Error::Backup(format!("the log lacks entry {next}"))),
-                Err(error) => Err(Error::Backup(error.to_string())),
-            })
+            let runs = match reader.as_ref()?.load(group, &load) {
+                Ok(Loaded::Entries(runs)) if !runs.is_empty() => runs,
+                Ok(_) => return Some(Err(Error::Backup(format!("the log lacks entry {next}")))),
+                Err(error) => return Some(Err(Error::Backup(error.to_string()))),
+            };
+
+            next = runs.last()?.last().next();
+            Some(Ok(Segment::untimed(runs.into_iter().collect())))
         }))
+    }
+
+    /// Returns whether `id` is an entry of the log, or its base.
+    fn has_entry(&self, id: LogId) -> bool {
+        self.term_at(id.index) == Some(id.term)
     }
 
     fn term_at(&self, index: Index) -> Option<Term> {
         let GroupInspection { base, last, terms, .. } = &self.group;
+        if !(base.index..=last.index).contains(&index) {
+            return None;
+        }
+
         let start = terms.iter().rev().find(|start| start.first <= index);
-        (base.index..=last.index).contains(&index).then(|| start.map_or(base.term, |start| start.term))
+        Some(start.map_or(base.term, |start| start.term))
     }
 
     fn position(&self, last: LogId) -> Snapshot {
@@ -191,4 +227,22 @@ impl StoppedNode {
             escape_path(&self.dir)
         ))
     }
+}
+
+/// Returns the last entry of the log that is known to be committed.
+fn last_committed(inspector: &Inspector, group: &GroupInspection) -> Index {
+    let commit_hint = inspector.commit_hint(group.group);
+
+    // What a sole voter has stored is committed, provided that the change which left it alone is.
+    let sole_voter = [inspector.inspection().identity.node];
+    let is_alone = group.membership().voters() == sole_voter && group.membership().outgoing().is_empty();
+    let was_alone = group.memberships.last().is_none_or(|(index, _)| *index <= commit_hint);
+    if is_alone && was_alone {
+        return group.last.index;
+    }
+
+    // What a snapshot includes is committed too.
+    let snapshots = group.snapshots.iter().filter(|it| it.published).map(|it| it.last.index);
+    let known = snapshots.chain([commit_hint, group.base.index]).max().unwrap_or_default();
+    known.min(group.last.index)
 }

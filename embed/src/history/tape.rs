@@ -28,8 +28,16 @@ pub(super) struct Tape {
     /// The rest of the current run.
     entries: vec::IntoIter<Entry>,
     ahead_bytes: usize,
-    /// Each confirmed comparison, after an index by which the log has confirmed it.
-    confirmations: VecDeque<(u64, u64)>,
+    /// In the order of the log.
+    confirmations: VecDeque<Confirmation>,
+}
+
+/// A comparison of the state that the log confirms.
+struct Confirmation {
+    /// The index of the comparison.
+    comparison: u64,
+    /// An index by which the log has confirmed it.
+    confirmed_by: u64,
 }
 
 impl Tape {
@@ -54,15 +62,18 @@ impl Tape {
 
         while self.entries.as_slice().is_empty() {
             let Some(segment) = self.segments.front_mut() else {
-                return self.error.clone().map_or(Ok(None), Err);
+                return match &self.error {
+                    Some(error) => Err(error.clone()),
+                    None => Ok(None),
+                };
             };
-            match segment.runs.pop() {
-                Some(run) => {
-                    self.ahead_bytes -= run.bytes();
-                    self.entries = run.entries().collect::<Vec<_>>().into_iter();
-                }
-                None => drop(self.segments.pop_front()),
-            }
+            let Some(run) = segment.runs.pop() else {
+                self.segments.pop_front();
+                continue;
+            };
+
+            self.ahead_bytes -= run.bytes();
+            self.entries = run.entries().collect::<Vec<_>>().into_iter();
         }
 
         let time_of =
@@ -77,11 +88,12 @@ impl Tape {
 
     /// Returns the last comparison that is known to be confirmed by the entry `index`, or 0.
     pub(super) fn last_confirmed_by(&self, index: u64) -> u64 {
-        self.confirmations.iter().rev().find(|(by, _)| *by <= index).map_or(0, |(_, comparison)| *comparison)
+        let last = self.confirmations.iter().rfind(|it| it.confirmed_by <= index);
+        last.map_or(0, |it| it.comparison)
     }
 
     fn read_ahead<M: StateMachine>(&mut self, index: u64, replica: &mut Replica<M>) {
-        while self.confirmations.front().is_some_and(|(_, comparison)| *comparison <= index) {
+        while self.confirmations.front().is_some_and(|it| it.comparison <= index) {
             self.confirmations.pop_front();
         }
 
@@ -93,17 +105,21 @@ impl Tape {
                     self.log = None;
                     self.error = ended.err();
 
+                    // No further verdict can come, so what has failed on the uploader stays failed.
                     let failed = self.segments.iter().flat_map(|segment| &segment.failed);
-                    return replica
-                        .skip_undecided(failed.filter(|step| step.index >= index).copied().collect());
+                    let failed_ahead = failed.filter(|step| step.index >= index).copied().collect();
+                    replica.skip_undecided(failed_ahead);
+                    return;
                 }
             };
 
             for run in &segment.runs {
                 self.ahead_bytes += run.bytes();
+
                 let comparison = replica.preview(run);
-                if comparison > self.confirmations.back().map_or(index, |(_, latest)| *latest) {
-                    self.confirmations.push_back((run.last().0, comparison));
+                let latest = self.confirmations.back().map_or(index, |it| it.comparison);
+                if comparison > latest {
+                    self.confirmations.push_back(Confirmation { comparison, confirmed_by: run.last().0 });
                 }
             }
 

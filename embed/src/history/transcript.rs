@@ -85,6 +85,7 @@ impl<S: Typed> Replay<S> {
     pub fn write_transcript(&mut self, file: impl AsRef<Path>) -> Result<u64> {
         let file = file.as_ref();
         refuse_existing(file)?;
+
         let partial = Partial::create(file)?;
         let mut out = Crc32cWriter::new(BufWriter::new(partial.file()));
         let mut written = out.write_all(MAGIC);
@@ -94,7 +95,8 @@ impl<S: Typed> Replay<S> {
         let mut hash_time = Duration::ZERO;
         let steps = self.run_until(Moment::End, |step| {
             let now = Instant::now();
-            let record = Record::of(step, hash_time <= HASH_ALLOWANCE + (now - began) / 2);
+            let is_within_budget = hash_time <= HASH_ALLOWANCE + (now - began) / 2;
+            let record = Record::of(step, is_within_budget);
             hash_time += now.elapsed();
 
             if written.is_ok() {
@@ -107,7 +109,10 @@ impl<S: Typed> Replay<S> {
 
         let last_state = self.inspect(|_, hash| StateHash::of(hash))?;
         let summary = Summary { cluster: self.cluster as u64, first, last: self.index(), steps, last_state };
-        written.and_then(|()| finish(out, &summary)).map_err(|error| failed("can't write", file, error))?;
+
+        let cannot_write = |error| failed("can't write", file, error);
+        written.map_err(cannot_write)?;
+        finish(out, &summary).map_err(cannot_write)?;
         partial.finish()?.publish_new(file)?;
         Ok(steps)
     }
@@ -122,7 +127,9 @@ impl<S: Typed> Replay<S> {
         let unreadable = |error: io::Error| failed("can't read the transcript", file, error);
         let (mut records, summary) = open(file).map_err(unreadable)?;
 
-        if summary.cluster != self.cluster as u64 || summary.first < self.index() {
+        let is_other_cluster = summary.cluster != self.cluster as u64;
+        let begins_earlier = summary.first < self.index();
+        if is_other_cluster || begins_earlier {
             return Err(Error::Replay(format!(
                 "{} begins at index {} of cluster {:016x}, and this replay is at index {} of cluster {:016x}. Check it against \
                  the history from which it was written",
@@ -150,13 +157,15 @@ impl<S: Typed> Replay<S> {
         replayed?;
 
         let last_state = self.inspect(|_, hash| StateHash::of(hash))?;
-        match comparison.next(&mut records).map_err(unreadable)? {
-            Some(missing) => Err(self.fail(lacks(&missing))),
-            None if differ(summary.last_state, last_state) => {
-                Err(self.fail(comparison.unchecked_differ(summary.last)))
-            }
-            None => Ok(summary.steps),
+        let left_over = comparison.next(&mut records).map_err(unreadable)?;
+        if let Some(missing) = left_over {
+            return Err(self.fail(lacks(&missing)));
         }
+        if differ(summary.last_state, last_state) {
+            return Err(self.fail(comparison.unchecked_differ(summary.last)));
+        }
+
+        Ok(summary.steps)
     }
 }
 
@@ -175,6 +184,7 @@ impl Comparison {
 
         let mut length = [0];
         records.read_exact(&mut length)?;
+
         let mut record = vec![0; length[0].into()];
         records.read_exact(&mut record)?;
         Ok(Some(Record::decode(&record[..])?))
@@ -182,9 +192,10 @@ impl Comparison {
 
     /// Returns how `step` differs from what was recorded.
     fn compare<S: Typed>(&mut self, expected: Option<&Record>, step: &Step<'_, S>) -> Option<String> {
+        let place = (step.index, step.position);
         let expected = match expected {
-            Some(it) if (it.index, it.position) == (step.index, step.position) => it,
-            Some(it) if (it.index, it.position) < (step.index, step.position) => return Some(lacks(it)),
+            Some(record) if (record.index, record.position) == place => record,
+            Some(record) if (record.index, record.position) < place => return Some(lacks(record)),
             Some(_) | None => return Some(format!("{} is not in the transcript. {RULE}", describe(step))),
         };
         let found = Record::of(step, expected.state.is_some());
@@ -194,24 +205,32 @@ impl Comparison {
         }
         self.unchecked += 1;
 
-        let what = if found.has_failed != expected.has_failed {
-            step.failure
-                .map_or("succeeds, and failed".to_owned(), |why| format!("fails ({why}), and succeeded"))
-        } else if differ(expected.reply, found.reply) {
-            "has another reply than".to_owned()
-        } else if found.timers != expected.timers {
-            "sets other timers than".to_owned()
-        } else if !differ(expected.state, found.state) {
-            if found.state.is_some() {
-                self.unchecked = 0;
+        let difference = |what: &str| format!("{} {what} in the transcript. {RULE}", describe(step));
+        if found.has_failed != expected.has_failed {
+            return Some(match step.failure {
+                Some(why) => difference(&format!("fails ({why}), and succeeded")),
+                None => difference("succeeds, and failed"),
+            });
+        }
+        if differ(expected.reply, found.reply) {
+            return Some(difference("has another reply than"));
+        }
+        if found.timers != expected.timers {
+            return Some(difference("sets other timers than"));
+        }
+
+        if differ(expected.state, found.state) {
+            // Any step since the last comparison of the state may be the cause.
+            if self.unchecked == 1 {
+                return Some(difference("leads to another state than"));
             }
-            return None;
-        } else if self.unchecked == 1 {
-            "leads to another state than".to_owned()
-        } else {
             return Some(self.unchecked_differ(step.index));
-        };
-        Some(format!("{} {what} in the transcript. {RULE}", describe(step)))
+        }
+
+        if found.state.is_some() {
+            self.unchecked = 0;
+        }
+        None
     }
 
     fn unchecked_differ(&self, last: u64) -> String {
@@ -224,6 +243,7 @@ impl Comparison {
     }
 }
 
+/// Returns `false` if either hash is missing.
 fn differ(a: Option<StateHash>, b: Option<StateHash>) -> bool {
     a.zip(b).is_some_and(|(a, b)| !a.matches(b))
 }
@@ -240,6 +260,7 @@ fn describe<S: Typed>(step: &Step<'_, S>) -> String {
         Some(variant) => format!("{noun} `{variant}`"),
         None => noun.to_owned(),
     };
+
     let what = match step.cause {
         Cause::Command(command) => named("command", command),
         Cause::Timer(command) => named("timer", command),
@@ -261,6 +282,7 @@ fn finish(mut out: Crc32cWriter<BufWriter<&File>>, summary: &Summary) -> io::Res
 fn open(path: &Path) -> io::Result<(BufReader<File>, Summary)> {
     let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why);
     let mut file = BufReader::new(File::open(path)?);
+
     let mut magic = Vec::new();
     file.by_ref().take(MAGIC.len() as u64).read_to_end(&mut magic)?;
     if magic != MAGIC {
@@ -272,6 +294,7 @@ fn open(path: &Path) -> io::Result<(BufReader<File>, Summary)> {
     file.read_exact(trailer.as_flattened_mut())?;
     let [length, checksum] = trailer.map(u32::from_le_bytes);
 
+    // The checksum covers the summary's length too.
     file.rewind()?;
     let mut checked = Crc32cReader::new(file.by_ref().take(end + 4));
     io::copy(&mut checked, &mut io::sink())?;
@@ -282,6 +305,7 @@ fn open(path: &Path) -> io::Result<(BufReader<File>, Summary)> {
     let mut summary = vec![0; length as usize];
     file.seek(SeekFrom::Start(end - u64::from(length)))?;
     file.read_exact(&mut summary)?;
+
     file.seek(SeekFrom::Start(MAGIC.len() as u64))?;
     Ok((file, Summary::decode(&summary[..])?))
 }
