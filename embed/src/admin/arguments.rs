@@ -125,10 +125,21 @@ fn path() -> impl TypedValueParser<Value = PathBuf> {
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {
-    let is_usable = |time: &Duration| !time.is_zero() && time.as_secs() <= 366 * 86_400;
-    Some(settings::seconds(text)?)
-        .filter(is_usable)
-        .ok_or_else(|| "it must be above 0, and at most 366d".into())
+    let time = settings::seconds(text)?;
+    let is_usable = !time.is_zero() && time.as_secs() <= 366 * 86_400;
+    if is_usable { Ok(time) } else { Err("it must be above 0, and at most 366d".into()) }
+}
+
+/// Returns where the cluster's secret is. A file takes precedence over the variable.
+fn shared_secret(file: Option<PathBuf>) -> Result<Trust, Failure> {
+    match file {
+        Some(file) => Ok(Trust::SecretFile(file)),
+        None if env::var_os(SECRET_VARIABLE).is_some() => Ok(Trust::SecretVariable),
+        None => Err(Failure::usage(format!(
+            "the cluster's secret is required: set {SECRET_VARIABLE} or --secret-file, or give --ca, --cert \
+             and --key"
+        ))),
+    }
 }
 
 impl Connection {
@@ -155,17 +166,11 @@ impl Connection {
         let ca = file("ca", &self.ca)?;
         let cert = file("cert", &self.cert)?;
         let key = file("key", &self.key)?;
+        let secret_file = file("secret-file", &self.secret_file)?;
 
-        let trust = match (ca, cert, key, file("secret-file", &self.secret_file)?) {
-            (Some(ca), Some(cert), Some(key), _) => Trust::Certificates { ca, cert, key },
-            (None, None, None, Some(file)) => Trust::SecretFile(file),
-            (None, None, None, None) if env::var_os(SECRET_VARIABLE).is_some() => Trust::SecretVariable,
-            (None, None, None, None) => {
-                return Err(Failure::usage(format!(
-                    "the cluster's secret is required: set {SECRET_VARIABLE} or --secret-file, or give --ca, --cert \
-                     and --key"
-                )));
-            }
+        let trust = match (ca, cert, key) {
+            (Some(ca), Some(cert), Some(key)) => Trust::Certificates { ca, cert, key },
+            (None, None, None) => shared_secret(secret_file)?,
             _ => return Err(Failure::usage("--ca, --cert and --key are needed together")),
         };
         trust.load().map_err(|why| Failure::usage(redact(&why)))

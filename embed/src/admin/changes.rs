@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use quorate_transport_quic::Credentials;
 use serde_json::json;
 use tokio::{
     task::JoinSet,
@@ -38,6 +39,7 @@ const UNNAMED_LEADER: &str = "nothing was changed, because no node names a leade
 pub(super) async fn make(client: &Client, change: &Change) -> Result<Output, Failure> {
     let overview = client.overview().await?.unambiguous()?;
     let ask = async |member: &Member, action, limit| send(client, &overview, member, action, limit).await;
+
     let why_no_leader =
         if overview.members.iter().any(Member::is_ready) { UNNAMED_LEADER } else { NO_LEADER };
     let leader = || overview.leader().ok_or_else(|| Failure::new(why_no_leader));
@@ -48,7 +50,12 @@ pub(super) async fn make(client: &Client, change: &Change) -> Result<Output, Fai
 
             // A node that removes itself may stop before it can answer.
             let other = overview.members.iter().find(|other| other.id != id && can_serve(other));
-            ask(other.map_or_else(leader, Ok)?, Action::Remove(id), SHORT).await?;
+            let asked = match other {
+                Some(other) => other,
+                None => leader()?,
+            };
+
+            ask(asked, Action::Remove(id), SHORT).await?;
             Output::done(&format!("removed node {id}"), json!({ "removed": id.to_string() }))
         }
         Change::AddLearner { address } => {
@@ -64,12 +71,17 @@ pub(super) async fn make(client: &Client, change: &Change) -> Result<Output, Fai
             Output::done(&format!("node {id} is a voter"), json!({ "promoted": id.to_string() }))
         }
         Change::MoveLeader { member } => {
-            let id = match member.as_deref().map(|member| overview.find(member)).transpose()? {
-                Some(to) if to.id == leader()?.id => to.id.to_string(),
+            let target = member.as_deref().map(|member| overview.find(member)).transpose()?;
+            let leader = leader()?;
+
+            let id = match target {
+                Some(to) if to.id == leader.id => to.id.to_string(),
                 Some(to) if !to.is_ready() => {
                     return Err(Failure::new(format!("node {} is not ready", to.id)));
                 }
-                to => ask(leader()?, Action::MoveLeader(to.map_or(0, |to| to.id)), SHORT).await?,
+                Some(to) => ask(leader, Action::MoveLeader(to.id), SHORT).await?,
+                // 0 leaves the choice to the leader.
+                None => ask(leader, Action::MoveLeader(0), SHORT).await?,
             };
             Output::done(&format!("node {id} leads"), json!({ "leader": id }))
         }
@@ -79,6 +91,7 @@ pub(super) async fn make(client: &Client, change: &Change) -> Result<Output, Fai
                 None => least_busy(&overview, leader()?),
             };
             let file = ask(member, Action::Backup(*unconfirmed), LONG).await?;
+
             let address = member.address.as_ref().map(ToString::to_string).unwrap_or_default();
             let text = format!("node {} at {address} has written {file}", member.id);
             Output::done(&text, json!({ "member": member.id.to_string(), "address": address, "file": file }))
@@ -109,9 +122,12 @@ pub(super) async fn make(client: &Client, change: &Change) -> Result<Output, Fai
 /// A replacement takes over a dead member's address or name, so only an id may stand for a member that runs.
 fn find_for_removal(overview: &Overview, text: &str) -> Result<u64, Failure> {
     let Member { id, report, .. } = overview.find(text)?;
-    if report.is_err() || id_in(text) == Some(*id) {
+    let is_silent = report.is_err();
+    let is_named_by_id = id_in(text) == Some(*id);
+    if is_silent || is_named_by_id {
         return Ok(*id);
     }
+
     Err(Failure::new(format!(
         "nothing was changed, because \"{text}\" is node {id}, which runs. If it has replaced a member, that one is gone \
          already. To remove it all the same, give `id={id}`"
@@ -132,15 +148,18 @@ fn least_busy<'a>(overview: &'a Overview, leader: &'a Member) -> &'a Member {
 async fn switch_version(client: &Client, overview: &Overview, leader: &Member) -> Result<u32, Failure> {
     let release = |member: &Member| member.report.as_ref().ok().and_then(|report| report.release);
     let newest = overview.members.iter().filter_map(release).max();
+    let has_newest = |member: &&Member| newest.is_some() && release(member) == newest;
 
     let mut failure = Failure::new(format!("node {} runs quorate 0.1.2 or older", leader.id));
-    for member in overview.members.iter().filter(|member| newest.is_some() && release(member) == newest) {
+    for member in overview.members.iter().filter(has_newest) {
         match send(client, overview, member, Action::SwitchVersion(()), LONG).await {
             Ok(version) => return version.parse().map_err(|_| Failure::unknown("unexpected response")),
-            Err(error) if error.code == failure.code => failure = error,
+            // Nothing was changed, so the next member may try.
+            Err(error) if error.code == FAILED => failure = error,
             Err(unknown) => return Err(unknown),
         }
     }
+
     Err(failure)
 }
 
@@ -153,18 +172,16 @@ async fn send(
     default_limit: Duration,
 ) -> Result<String, Failure> {
     let id = member.id;
-    let address = match (&member.report, &member.address) {
-        (Ok(_), Some(address)) => address,
-        (report, _) => {
-            let why = report.as_ref().err().cloned().unwrap_or_default();
-            return Err(Failure::new(format!(
-                "nothing was changed, because node {id} does not answer: {why}"
-            )));
-        }
+    let is_answering = member.report.is_ok();
+    let Some(address) = member.address.as_ref().filter(|_| is_answering) else {
+        let why = member.report.as_ref().err().cloned().unwrap_or_default();
+        return Err(Failure::new(format!("nothing was changed, because node {id} does not answer: {why}")));
     };
 
     let request = Request { cluster: overview.cluster, member: id, action: Some(action) };
-    match call::send(&client.credentials, address, request, client.timeout.unwrap_or(default_limit)).await {
+    let limit = client.timeout.unwrap_or(default_limit);
+
+    match call::send(&client.credentials, address, request, limit).await {
         Ok(Outcome::Done(product)) => Ok(product),
         Ok(Outcome::Failed(why)) => Err(Failure::new(format!("node {id}: {why}"))),
         Ok(Outcome::Report(_)) => Err(Failure::unknown(format!("node {id}: unexpected response"))),
@@ -186,32 +203,53 @@ pub(super) async fn skip(client: &Client, step: Place) -> Result<Output, Failure
     };
 
     let mut calls = JoinSet::new();
-    for (id, address) in overview.members.iter().filter_map(|it| Some((it.id, it.address.clone()?))) {
+    for member in &overview.members {
+        let Some(address) = member.address.clone() else { continue };
+        let id = member.id;
         let credentials = client.credentials.clone();
         let request =
             Request { cluster: overview.cluster, member: id, action: Some(Action::Skip(step.to_string())) };
+
         calls.spawn(async move {
-            loop {
-                match call::send(&credentials, &address, request.clone(), SHORT).await {
-                    Ok(Outcome::Failed(why)) => return (id, Err(Failure::new(why))),
-                    Ok(Outcome::Done(_) | Outcome::Report(_)) => return (id, Ok(())),
-                    Ok(Outcome::Unknown(why)) | Err(why) if Instant::now() >= deadline => {
-                        let why = format!("{}. See `status`, and repeat this", at(&address, &why));
-                        return (id, Err(Failure::unknown(why)));
-                    }
-                    Ok(Outcome::Unknown(_)) | Err(_) => sleep(RETRY).await,
-                }
-            }
+            let result = send_skip(&credentials, &address, &request, deadline).await;
+            (id, result)
         });
     }
-    let results: BTreeMap<u64, Result<(), Failure>> = calls.join_all().await.into_iter().collect();
 
+    let results = calls.join_all().await.into_iter().collect();
+    Ok(skip_output(step, &results))
+}
+
+/// Repeats `request` until the node agrees or refuses, or the `deadline` has passed.
+async fn send_skip(
+    credentials: &Credentials,
+    address: &Address,
+    request: &Request,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    loop {
+        let why = match call::send(credentials, address, request.clone(), SHORT).await {
+            Ok(Outcome::Done(_) | Outcome::Report(_)) => return Ok(()),
+            Ok(Outcome::Failed(why)) => return Err(Failure::new(why)),
+            Ok(Outcome::Unknown(why)) | Err(why) => why,
+        };
+
+        if Instant::now() >= deadline {
+            return Err(Failure::unknown(format!("{}. See `status`, and repeat this", at(address, &why))));
+        }
+        sleep(RETRY).await;
+    }
+}
+
+/// Shows each member's answer, by its id.
+fn skip_output(step: Place, results: &BTreeMap<u64, Result<(), Failure>>) -> Output {
     let lines = results.iter().map(|(id, result)| match result {
         Ok(()) => {
             format!("node {id} skips the step {step} in its next start. If it hangs there, restart it\n")
         }
         Err(failure) => format!("node {id} has not agreed to skip it: {}\n", escape(&failure.why)),
     });
+
     let members = results.iter().map(|(id, result)| {
         json!({ "id": id.to_string(), "skips": result.is_ok(), "error": result.as_ref().err().map(|it| &it.why) })
     });
@@ -220,5 +258,5 @@ pub(super) async fn skip(client: &Client, step: Place) -> Result<Output, Failure
     // A node that is silent or not ready may still be stuck.
     let codes = || results.values().map(|result| result.as_ref().map_or_else(|it| it.code, |()| 0));
     let code = codes().find(|code| *code == UNKNOWN).or_else(|| codes().min()).unwrap_or(FAILED);
-    Ok(Output { text: lines.collect(), json, code })
+    Output { text: lines.collect(), json, code }
 }

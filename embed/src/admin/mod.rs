@@ -113,6 +113,7 @@ impl Command {
         };
 
         let text = if self.json { escape_json(&output.json.to_string()) } else { output.text };
+
         // The exit code must tell what was done, even if nobody reads the text.
         let _closed = writeln!(io::stdout(), "{}", text.trim_end());
         output.code
@@ -125,6 +126,7 @@ impl Command {
             Task::SafeToStop { member } => {
                 let overview = client()?.overview().await?.unambiguous()?;
                 let id = overview.find(member)?.id;
+
                 let (is_safe, text) = overview.is_safe_to_stop(id);
                 let json = json!({ "member": id.to_string(), "safe": is_safe, "reason": text });
                 Ok(Output::of_check(text, json, is_safe))

@@ -42,6 +42,7 @@ impl Client {
     pub(super) async fn overview(&self) -> Result<Overview, Failure> {
         let mut answers = Answers::new();
         let mut unasked = self.peers.clone();
+
         for _ in 0..ROUNDS {
             answers.extend(self.ask_all(unasked).await);
 
@@ -55,6 +56,7 @@ impl Client {
             let reasons = reasons.collect::<Vec<_>>().join("; ");
             return Err(Failure::new(format!("no node has answered: {reasons}")));
         }
+
         Ok(Overview::new(&answers, &self.peers))
     }
 
@@ -72,6 +74,7 @@ impl Client {
                 (address, report)
             });
         }
+
         calls.join_all().await
     }
 }
@@ -89,11 +92,15 @@ fn newest_report<'a>(answers: &'a Answers, peers: &[Address]) -> Option<&'a Repo
     let serves = |cluster: u64| answers.values().flatten().any(|it| it.cluster == cluster && it.is_ready);
     let cluster = *clusters.iter().max_by_key(|cluster| (size(cluster), serves(**cluster)))?;
 
-    let age = |report: &&Report| {
-        let position = report.details.as_ref().map(|it| (report.is_leader(), it.membership_index));
-        (report.is_ready && position.is_some(), report.details.as_ref().map(|it| it.term), position)
+    // Readiness counts before the term, because a node that is cut off may have a higher term and an outdated membership.
+    let recency = |report: &&Report| {
+        let details = report.details.as_ref();
+        let is_current = report.is_ready && details.is_some();
+        let term = details.map(|it| it.term);
+        let rank_in_term = details.map(|it| (report.is_leader(), it.membership_index));
+        (is_current, term, rank_in_term)
     };
-    answers.values().flatten().filter(|report| report.cluster == cluster).max_by_key(age)
+    answers.values().flatten().filter(|report| report.cluster == cluster).max_by_key(recency)
 }
 
 fn clusters_of(answers: &Answers, peers: &[Address]) -> impl Iterator<Item = u64> {
@@ -117,9 +124,9 @@ pub(super) struct Member {
 
 impl Member {
     fn of(record: &Record, cluster: u64, answers: &Answers) -> Self {
-        let is_own = |report: &Report| (report.cluster, report.id) == (cluster, record.id);
+        let is_own = |report: &Report| report.cluster == cluster && report.id == record.id;
 
-        // Another address may be a name for all nodes.
+        // Prefer its listed address, because another one may be an alias for all nodes.
         let own = answers.iter().filter(|(_, answer)| answer.as_ref().is_ok_and(is_own));
         let found = own.min_by_key(|(address, _)| !address.belongs_to(record));
         let address = found.map(|(address, _)| address.clone()).or_else(|| Address::all_of(record).next());
@@ -169,8 +176,14 @@ impl Overview {
 
         let mut strangers = answers.clone();
         strangers.retain(|address, answer| match answer {
-            Ok(report) => report.cluster != cluster || !records.contains_key(&report.id),
-            Err(_) => peers.contains(address) && !records.values().any(|record| address.belongs_to(record)),
+            Ok(report) => {
+                let is_member = report.cluster == cluster && records.contains_key(&report.id);
+                !is_member
+            }
+            Err(_) => {
+                let is_of_member = records.values().any(|record| address.belongs_to(record));
+                peers.contains(address) && !is_of_member
+            }
         });
 
         let is_ambiguous = clusters_of(answers, peers).collect::<BTreeSet<_>>().len() > 1;
@@ -190,10 +203,13 @@ impl Overview {
     /// Finds a member by its id, its address or its name. `id=3` can only be an id.
     pub(super) fn find(&self, text: &str) -> Result<&Member, Failure> {
         let address = Address::parse(text).ok();
+        let may_be_name = !text.is_empty() && !text.starts_with("id=");
+
         let is_meant = |member: &&Member| {
-            id_in(text) == Some(member.id)
-                || (!text.is_empty() && !text.starts_with("id=") && member.name == text)
-                || (address.is_some() && member.address == address)
+            let has_id = id_in(text) == Some(member.id);
+            let has_name = may_be_name && member.name == text;
+            let has_address = address.is_some() && member.address == address;
+            has_id || has_name || has_address
         };
         let ids =
             |members: &[&Member]| members.iter().map(|it| it.id.to_string()).collect::<Vec<_>>().join(", ");
@@ -231,6 +247,7 @@ impl Overview {
         let count =
             |side: &Vec<u64>| Quorum { ready: side.iter().filter(is_ready).count(), voters: side.len() };
 
+        // A joint configuration needs a majority of both sides (§6).
         [voters, outgoing].into_iter().filter(|side| !side.is_empty()).map(count).min_by_key(|it| it.spare())
     }
 
@@ -242,8 +259,10 @@ impl Overview {
             return (false, format!("it may not be safe to stop node {id}: {why}"));
         };
 
-        let own = self.members.iter().filter(|it| it.id == id).flat_map(|it| &it.report);
-        if own.flat_map(|report| &report.problems).any(|problem| problem.kind == "Credentials") {
+        let own_report = self.members.iter().filter(|it| it.id == id).flat_map(|it| &it.report);
+        let mut problems = own_report.flat_map(|report| &report.problems);
+        let has_unusable_credentials = problems.any(|problem| problem.kind == "Credentials");
+        if has_unusable_credentials {
             let why = "it could not start again, because the files of its credentials are unusable";
             return (false, format!("it is not safe to stop node {id}: {why}"));
         }

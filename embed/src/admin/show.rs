@@ -26,7 +26,7 @@ const COLUMNS: [&str; 15] = [
 pub(super) fn status(overview: &Overview) -> Output {
     let problems = problem_lines(overview);
 
-    // An outdated peer list does no harm.
+    // Only strangers that answer count, because an outdated peer list does no harm.
     let has_strangers = overview.strangers.values().any(Result::is_ok);
     let is_sound =
         |member: &Member| member.report.as_ref().is_ok_and(|it| it.is_ready && it.problems.is_empty());
@@ -40,6 +40,7 @@ pub(super) fn status(overview: &Overview) -> Output {
     if !problems.is_empty() {
         text = format!("{text}\n{}", problems.iter().map(escape).collect::<Vec<_>>().join("\n"));
     }
+
     Output::of_check(text, to_json(overview, is_good), is_good)
 }
 
@@ -62,18 +63,21 @@ fn summary(overview: &Overview) -> String {
             format!("{ready} of {voters} voters {} ready, {verdict}", if ready == 1 { "is" } else { "are" })
         }
     };
+
     format!("Cluster {}. {leader}. {quorum}.", ClusterId(overview.cluster))
 }
 
 fn seat(overview: &Overview, id: u64) -> Option<&'static str> {
     let seats = overview.seats.as_ref()?;
-    Some(if seats.voters.contains(&id) || seats.outgoing.contains(&id) {
-        "voter"
+    let is_voter = seats.voters.contains(&id) || seats.outgoing.contains(&id);
+
+    if is_voter {
+        Some("voter")
     } else if seats.standbys.contains(&id) {
-        "standby"
+        Some("standby")
     } else {
-        "learner"
-    })
+        Some("learner")
+    }
 }
 
 fn time(seconds: u64) -> String {
@@ -138,7 +142,9 @@ fn problem_lines(overview: &Overview) -> Vec<String> {
             Err(why) => lines.push(format!("node {id} does not answer: {why}")),
         }
     }
-    if !has_quorum && overview.members.iter().any(|member| member.report.is_err()) {
+
+    let has_silent_member = overview.members.iter().any(|member| member.report.is_err());
+    if !has_quorum && has_silent_member {
         lines.push("Start the missing voters. If most are gone for good, see `recover --help`".into());
     }
 
@@ -155,6 +161,7 @@ fn problem_lines(overview: &Overview) -> Vec<String> {
             }
         }
     }
+
     lines
 }
 
