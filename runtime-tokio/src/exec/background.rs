@@ -22,19 +22,22 @@ impl Runner {
             #[cfg(feature = "virtual-time")]
             Self::Inline(..) => return work(),
         };
-        let mut done = None;
+
+        let mut result = None;
         thread::scope(|scope| {
             let builder = thread::Builder::new().name(name.to_owned());
             let started = builder.spawn_scoped(scope, || {
-                let _as_the_caller = runtime.enter();
+                let _runtime_guard = runtime.enter();
                 lower_priority();
-                done = Some(work());
+                result = Some(work());
             });
             if let Err(error) = started {
                 debug!(%error, "could not start a low-priority thread");
             }
         });
-        done.unwrap_or_else(work)
+
+        // If no thread could be started, do the work on this one.
+        result.unwrap_or_else(work)
     }
 }
 
@@ -43,9 +46,10 @@ fn lower_priority() {
     #[cfg(target_os = "linux")]
     {
         use rustix::process::{getpriority_process, setpriority_process};
+
         // The whole process may already have a low priority.
-        let smaller = getpriority_process(None).and_then(|now| setpriority_process(None, now.max(NICE)));
-        if let Err(error) = smaller {
+        let lowered = getpriority_process(None).and_then(|nice| setpriority_process(None, nice.max(NICE)));
+        if let Err(error) = lowered {
             debug!(%error, "could not lower a thread's priority");
         }
     }

@@ -150,8 +150,8 @@ impl Runner {
         match (self, usage) {
             (Self::Threads(_), ThreadUse::Dedicated) => {
                 let executor = Dedicated::new(worker);
-                let own = executor.clone();
-                thread::Builder::new().name(name()).spawn(move || own.run())?;
+                let for_thread = executor.clone();
+                thread::Builder::new().name(name()).spawn(move || for_thread.run())?;
                 Ok(Sender::new(executor))
             }
             (Self::Threads(runtime), ThreadUse::Pooled) => {
@@ -159,8 +159,13 @@ impl Runner {
             }
             #[cfg(feature = "virtual-time")]
             (Self::Inline(runtime, duration, _), _) => {
-                let (queue, worker, duration) = (Queue::new(), Mutex::new(Some(worker)), duration.clone());
-                let executor = Arc::new(Task { queue, worker, kind, duration, arrived: Notify::new() });
+                let executor = Arc::new(Task {
+                    queue: Queue::new(),
+                    worker: Mutex::new(Some(worker)),
+                    kind,
+                    duration: duration.clone(),
+                    arrived: Notify::new(),
+                });
                 runtime.spawn(executor.clone().run());
                 Ok(Sender::new(executor))
             }
@@ -256,15 +261,22 @@ impl<J> Queue<J> {
         if state.ended {
             return Err(job);
         }
+
         state.jobs.push_back(job);
-        Ok(!mem::replace(&mut state.busy, true))
+        let was_busy = mem::replace(&mut state.busy, true);
+        Ok(!was_busy)
     }
 
     /// Returns whether the worker must be woken so that it can exit.
     fn close(&self) -> bool {
         let mut state = self.lock();
         state.open = false;
-        !state.ended && !mem::replace(&mut state.busy, true)
+        if state.ended {
+            return false;
+        }
+
+        let was_busy = mem::replace(&mut state.busy, true);
+        !was_busy
     }
 
     /// Moves all queued jobs into `jobs`, which must be empty.
@@ -276,10 +288,13 @@ impl<J> Queue<J> {
         if state.running_inline {
             return Taken::Nothing;
         }
+
         if !state.jobs.is_empty() {
             mem::swap(&mut state.jobs, jobs);
             return Taken::Jobs;
         }
+
+        // The queue is empty, so the next sender must wake the worker.
         state.busy = false;
         if state.open {
             Taken::Nothing
@@ -289,22 +304,35 @@ impl<J> Queue<J> {
         }
     }
 
-    /// Runs a short job inline if the executor is idle, and otherwise returns it. Also returns whether the
-    /// worker must be woken.
-    fn try_inline<W: Worker<J>>(&self, worker: &Mutex<Option<W>>, job: J) -> (Option<J>, bool) {
+    /// Runs a short job inline if the executor is idle, and otherwise returns it.
+    fn try_inline<W: Worker<J>>(&self, worker: &Mutex<Option<W>>, job: J) -> InlineAttempt<J> {
         let mut state = self.lock();
         if state.busy || state.ended {
-            return (Some(job), false);
+            return InlineAttempt { declined: Some(job), must_wake: false };
         }
-        (state.busy, state.running_inline) = (true, true);
+
+        // Claim the executor. Other senders can still queue jobs while this one runs.
+        state.busy = true;
+        state.running_inline = true;
         drop(state);
-        let (job, ended) = run_inline(worker, job);
+
+        let outcome = run_inline(worker, job);
+
         let mut state = self.lock();
         state.running_inline = false;
-        state.ended |= ended;
+        let declined = match outcome {
+            InlineOutcome::Declined(job) => Some(job),
+            InlineOutcome::Ran => None,
+            InlineOutcome::WorkerEnded => {
+                state.ended = true;
+                None
+            }
+        };
+
         // Wake the worker for jobs that arrived meanwhile, or so that it can exit.
-        state.busy = state.ended || !state.open || !state.jobs.is_empty();
-        (job, state.busy)
+        let must_exit = state.ended || !state.open;
+        state.busy = must_exit || !state.jobs.is_empty();
+        InlineAttempt { declined, must_wake: state.busy }
     }
 
     /// Ends the queue. Jobs are dropped outside the lock, because their destructors may run arbitrary code.
@@ -317,23 +345,45 @@ impl<J> Queue<J> {
     }
 }
 
-/// Returns the job if it is not short or the worker's thread still holds the worker. Also returns whether the
-/// worker has ended.
-fn run_inline<J, W: Worker<J>>(worker: &Mutex<Option<W>>, job: J) -> (Option<J>, bool) {
-    let Ok(mut slot) = worker.try_lock() else { return (Some(job), false) };
-    let Some(worker) = slot.as_mut() else { return (Some(job), false) };
-    // A panic belongs to the worker, not to the sender. A worker with an idle callback never runs inline,
-    // because its thread must see every job.
-    let inline =
-        catch_unwind(AssertUnwindSafe(|| worker.idle_after().is_none() && worker.can_run_inline(&job)));
-    if !inline.unwrap_or_default() {
-        return (Some(job), false);
-    }
-    let mut jobs = VecDeque::from([job]);
-    let done = catch_unwind(AssertUnwindSafe(|| worker.work(&mut jobs)));
-    (None, !done.is_ok_and(|done| done.is_continue()))
+/// The result of [`Queue::try_inline`].
+struct InlineAttempt<J> {
+    /// The job, if it did not run.
+    declined: Option<J>,
+    /// The caller must wake the worker.
+    must_wake: bool,
 }
 
+/// The result of [`run_inline`].
+enum InlineOutcome<J> {
+    /// The job is not short, or the worker's thread still holds the worker.
+    Declined(J),
+    Ran,
+    /// The job ran, and the worker returned `Break` or panicked.
+    WorkerEnded,
+}
+
+/// Runs a short job on the calling thread. Panics are caught, because they belong to the worker, not to the
+/// sender.
+fn run_inline<J, W: Worker<J>>(worker: &Mutex<Option<W>>, job: J) -> InlineOutcome<J> {
+    let Ok(mut slot) = worker.try_lock() else { return InlineOutcome::Declined(job) };
+    let Some(worker) = slot.as_mut() else { return InlineOutcome::Declined(job) };
+
+    // A worker with an idle callback never runs inline, because its thread must see every job.
+    let can_run =
+        catch_unwind(AssertUnwindSafe(|| worker.idle_after().is_none() && worker.can_run_inline(&job)));
+    if !can_run.unwrap_or(false) {
+        return InlineOutcome::Declined(job);
+    }
+
+    let mut jobs = VecDeque::from([job]);
+    let flow = catch_unwind(AssertUnwindSafe(|| worker.work(&mut jobs)));
+    match flow {
+        Ok(ControlFlow::Continue(())) => InlineOutcome::Ran,
+        Ok(ControlFlow::Break(())) | Err(_) => InlineOutcome::WorkerEnded,
+    }
+}
+
+/// The result of [`Queue::take`].
 enum Taken {
     Jobs,
     Nothing,
@@ -378,13 +428,16 @@ impl<J: Send, W: Worker<J>> Dedicated<J, W> {
     fn run(&self) {
         let _worker_guard = WorkerGuard(&self.worker);
         let _queue_guard = QueueGuard(&self.queue);
+
         let mut jobs = VecDeque::new();
+        // `on_idle` is due only if a job has run since its last call.
         let mut idle = true;
         loop {
             let taken = self.queue.take(&mut jobs);
             let mut slot = locked(&self.worker);
             let Some(worker) = slot.as_mut() else { return };
-            let done = match taken {
+
+            let flow = match taken {
                 Taken::End => return,
                 Taken::Jobs => {
                     idle = false;
@@ -392,15 +445,21 @@ impl<J: Send, W: Worker<J>> Dedicated<J, W> {
                 }
                 Taken::Nothing => {
                     let idle_after = worker.idle_after().filter(|_| !idle);
+                    // Release the worker, so that a sender can run a job inline.
                     drop(slot);
-                    if self.wait(idle_after) {
+                    let woken = self.wait(idle_after);
+                    if woken {
                         continue;
                     }
+
                     idle = true;
-                    locked(&self.worker).as_mut().map_or(ControlFlow::Break(()), W::on_idle)
+                    match locked(&self.worker).as_mut() {
+                        Some(worker) => worker.on_idle(),
+                        None => ControlFlow::Break(()),
+                    }
                 }
             };
-            if done.is_break() {
+            if flow.is_break() {
                 return;
             }
         }
@@ -408,15 +467,18 @@ impl<J: Send, W: Worker<J>> Dedicated<J, W> {
 
     /// Waits for a job, for at most `idle_after`. Returns `false` on timeout.
     fn wait(&self, idle_after: Option<Duration>) -> bool {
-        let waits = |state: &mut State<J>| {
-            state.running_inline || (state.jobs.is_empty() && state.open && !state.ended)
+        let must_wait = |state: &mut State<J>| {
+            let awaits_jobs = state.jobs.is_empty() && state.open && !state.ended;
+            state.running_inline || awaits_jobs
         };
+
         let state = self.queue.lock();
         let Some(idle_after) = idle_after else {
-            drop(self.arrived.wait_while(state, waits));
+            drop(self.arrived.wait_while(state, must_wait));
             return true;
         };
-        let waited = self.arrived.wait_timeout_while(state, idle_after, waits);
+
+        let waited = self.arrived.wait_timeout_while(state, idle_after, must_wait);
         waited.is_ok_and(|(_, elapsed)| !elapsed.timed_out())
     }
 }
@@ -427,18 +489,19 @@ impl<J: Send, W: Worker<J>> Executor<J> for Dedicated<J, W> {
     }
 
     fn push(self: Arc<Self>, job: J) -> Result<(), J> {
-        if self.queue.push(job)? {
+        let must_wake = self.queue.push(job)?;
+        if must_wake {
             self.arrived.notify_one();
         }
         Ok(())
     }
 
     fn try_inline(self: Arc<Self>, job: J) -> Option<J> {
-        let (job, wake) = self.queue.try_inline(&self.worker, job);
-        if wake {
+        let InlineAttempt { declined, must_wake } = self.queue.try_inline(&self.worker, job);
+        if must_wake {
             self.arrived.notify_one();
         }
-        job
+        declined
     }
 
     fn close(self: Arc<Self>) {
@@ -474,6 +537,7 @@ impl<J: Send + 'static, W: Worker<J>, L: ThreadPool> Pooled<J, W, L> {
     fn run(&self) {
         let mut slot = locked(&self.worker);
         let Some(mut worker) = slot.take() else { return };
+
         // The worker is put back only when the queue is empty, so it is dropped if it ends or panics.
         let queue_guard = QueueGuard(&self.queue);
         let mut jobs = VecDeque::new();
@@ -507,22 +571,24 @@ impl<J: Send + 'static, W: Worker<J>, L: ThreadPool> Executor<J> for Pooled<J, W
     }
 
     fn push(self: Arc<Self>, job: J) -> Result<(), J> {
-        if self.queue.push(job)? {
+        let must_wake = self.queue.push(job)?;
+        if must_wake {
             self.wake();
         }
         Ok(())
     }
 
     fn try_inline(self: Arc<Self>, job: J) -> Option<J> {
-        let (job, wake) = self.queue.try_inline(&self.worker, job);
-        if wake {
+        let InlineAttempt { declined, must_wake } = self.queue.try_inline(&self.worker, job);
+        if must_wake {
             self.wake();
         }
-        job
+        declined
     }
 
     fn close(self: Arc<Self>) {
-        if self.queue.close() {
+        let must_wake = self.queue.close();
+        if must_wake {
             self.wake();
         }
     }
@@ -544,10 +610,12 @@ impl<J: Send, W: Worker<J>> Task<J, W> {
     async fn run(self: Arc<Self>) {
         let _queue_guard = QueueGuard(&self.queue);
         let Some(mut worker) = self.slot().take() else { return };
+
         let mut jobs = VecDeque::new();
+        // `on_idle` is due only if a job has run since its last call.
         let mut idle = true;
         loop {
-            let done = match self.queue.take(&mut jobs) {
+            let flow = match self.queue.take(&mut jobs) {
                 Taken::End => return,
                 Taken::Jobs => {
                     idle = false;
@@ -555,12 +623,17 @@ impl<J: Send, W: Worker<J>> Task<J, W> {
                     worker.work(&mut jobs)
                 }
                 Taken::Nothing => match worker.idle_after().filter(|_| !idle) {
-                    Some(idle_after) if timeout(idle_after, self.arrived.notified()).await.is_err() => {
+                    Some(idle_after) => {
+                        let woken = timeout(idle_after, self.arrived.notified()).await.is_ok();
+                        if woken {
+                            continue;
+                        }
+
                         idle = true;
                         worker.on_idle()
                     }
-                    Some(_) => continue,
                     None => {
+                        // Release the worker, so that a sender can run a job inline.
                         *self.slot() = Some(worker);
                         self.arrived.notified().await;
                         let Some(returned) = self.slot().take() else { return };
@@ -569,9 +642,10 @@ impl<J: Send, W: Worker<J>> Task<J, W> {
                     }
                 },
             };
-            if done.is_break() {
+            if flow.is_break() {
                 return;
             }
+
             tokio::task::yield_now().await;
         }
     }
@@ -588,7 +662,8 @@ impl<J: Send, W: Worker<J>> Executor<J> for Task<J, W> {
     }
 
     fn push(self: Arc<Self>, job: J) -> Result<(), J> {
-        if self.queue.push(job)? {
+        let must_wake = self.queue.push(job)?;
+        if must_wake {
             self.arrived.notify_one();
         }
         Ok(())
@@ -599,11 +674,12 @@ impl<J: Send, W: Worker<J>> Executor<J> for Task<J, W> {
         if !(self.duration)(self.kind).is_zero() {
             return Some(job);
         }
-        let (job, wake) = self.queue.try_inline(&self.worker, job);
-        if wake {
+
+        let InlineAttempt { declined, must_wake } = self.queue.try_inline(&self.worker, job);
+        if must_wake {
             self.arrived.notify_one();
         }
-        job
+        declined
     }
 
     fn close(self: Arc<Self>) {

@@ -29,7 +29,8 @@ mod timed {
 
     use shuttle::{sync::MutexGuard, thread};
 
-    /// That of shuttle, in which no time passes, with waits that time out: at any moment.
+    /// Wraps shuttle's `Condvar` so that a wait can time out. No time passes in shuttle, so the timeout may
+    /// fire at any moment.
     pub(crate) struct Condvar(Arc<shuttle::sync::Condvar>);
 
     pub(crate) struct WaitTimeoutResult(bool);
@@ -63,30 +64,39 @@ mod timed {
             _: Duration,
             mut condition: impl FnMut(&mut T) -> bool,
         ) -> LockResult<(MutexGuard<'a, T>, WaitTimeoutResult)> {
-            // Not of shuttle: they are this file's own, and no moments at which threads take turns.
-            let [rung, heard] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
-            let (clock, bell, ears) = (self.0.clone(), rung.clone(), heard.clone());
-            thread::spawn(move || {
-                // Repeat, because a thread that is about to wait would miss a single notification.
-                while !ears.load(Relaxed) {
-                    bell.store(true, Relaxed);
-                    clock.notify_all();
-                    thread::yield_now();
+            // These atomics are from `std`, so they add no points at which shuttle switches threads.
+            let timed_out = Arc::new(AtomicBool::new(false));
+            let wait_ended = Arc::new(AtomicBool::new(false));
+
+            thread::spawn({
+                let condvar = self.0.clone();
+                let timed_out = timed_out.clone();
+                let wait_ended = wait_ended.clone();
+                move || {
+                    // Repeat, because a thread that is about to wait would miss a single notification.
+                    while !wait_ended.load(Relaxed) {
+                        timed_out.store(true, Relaxed);
+                        condvar.notify_all();
+                        thread::yield_now();
+                    }
                 }
             });
+
             let waited = loop {
-                let waits = condition(&mut guard);
-                if !waits || rung.load(Relaxed) {
-                    break Ok((guard, WaitTimeoutResult(waits)));
+                let must_wait = condition(&mut guard);
+                if !must_wait || timed_out.load(Relaxed) {
+                    break Ok((guard, WaitTimeoutResult(must_wait)));
                 }
+
                 match self.0.wait(guard) {
-                    Ok(again) => guard = again,
+                    Ok(relocked) => guard = relocked,
                     Err(poisoned) => {
                         break Err(PoisonError::new((poisoned.into_inner(), WaitTimeoutResult(false))));
                     }
                 }
             };
-            heard.store(true, Relaxed);
+
+            wait_ended.store(true, Relaxed);
             waited
         }
     }

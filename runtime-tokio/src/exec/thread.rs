@@ -20,8 +20,9 @@ impl Abandonable {
         let slot = Arc::new(Mutex::new(Some(alive)));
         let weak = Arc::downgrade(&slot);
         let abandon = move || {
-            let _ended =
-                weak.upgrade().map(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner).take());
+            let Some(slot) = weak.upgrade() else { return };
+            let alive = slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+            drop(alive);
         };
         (Self(slot), abandon)
     }
@@ -48,8 +49,8 @@ impl Ended {
     }
 }
 
-#[cfg(feature = "record")]
 /// Starts a thread named for its node and its job.
+#[cfg(feature = "record")]
 pub(crate) fn spawn(
     node: NodeId,
     job: &str,

@@ -133,7 +133,7 @@ pub struct Client<M, P = Node<Sessions<M>>> {
     /// Held during registration, so that only one task registers.
     registering: tokio::sync::Mutex<()>,
     /// Notified when a slot becomes free.
-    room: Notify,
+    slot_freed: Notify,
     timeout: Duration,
     clock: Box<dyn Fn() -> u64 + Send + Sync>,
     machine: PhantomData<fn(M)>,
@@ -141,22 +141,28 @@ pub struct Client<M, P = Node<Sessions<M>>> {
 
 #[derive(Default)]
 struct State {
-    session: Option<Open>,
+    session: Option<OpenSession>,
 }
 
-struct Open {
+struct OpenSession {
     id: SessionId,
     /// How far the newest command may be ahead of what is acknowledged.
     outstanding: u64,
+    /// The sequence number of the next command.
     next: u64,
     /// Sequence numbers whose replies are still awaited.
     waiting: BTreeSet<u64>,
 }
 
-impl Open {
+impl OpenSession {
     /// Returns the sequence number up to which no reply is awaited.
     fn acknowledged(&self) -> u64 {
         self.waiting.first().copied().unwrap_or(self.next) - 1
+    }
+
+    /// Returns whether the next command would be within the session's limit.
+    fn has_free_slot(&self) -> bool {
+        self.next - self.acknowledged() <= self.outstanding
     }
 }
 
@@ -165,18 +171,20 @@ struct Attempts {
     began: Instant,
     timeout: Duration,
     deadline: Instant,
+    /// The wait before the next attempt.
     pause: Duration,
+    /// How the last attempt ended.
     last: String,
     /// Give up at a failure that had no effect, unless an earlier attempt may have had one.
     fail_fast: bool,
 }
 
 /// How an attempt ended.
-enum Ended<E> {
+enum AttemptOutcome<E> {
     Replied(Reply),
     Failed(E, Failure),
     /// The deadline passed first.
-    Late,
+    TimedOut,
 }
 
 impl<M: StateMachine, P: Propose> Client<M, P> {
@@ -186,7 +194,7 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
             proposer,
             state: Mutex::default(),
             registering: tokio::sync::Mutex::default(),
-            room: Notify::new(),
+            slot_freed: Notify::new(),
             timeout: Duration::from_secs(30),
             clock: Box::new(unix_ms),
             machine: PhantomData,
@@ -249,10 +257,13 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
     async fn run(&self, command: Bytes, mut attempts: Attempts) -> Result<M::Reply, SessionError<P::Error>> {
         loop {
             let slot = self.slot(&mut attempts).await?;
-            if let Some(reply) = self.apply(&slot, &command, &mut attempts).await? {
-                return M::Reply::try_from(reply)
-                    .map_err(|error| SessionError::Unreadable { why: error.to_string() });
-            }
+            let Some(reply) = self.apply(&slot, &command, &mut attempts).await? else {
+                // The session expired before the command was applied, so a retry in a new one is safe.
+                continue;
+            };
+
+            return M::Reply::try_from(reply)
+                .map_err(|error| SessionError::Unreadable { why: error.to_string() });
         }
     }
 
@@ -264,6 +275,7 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
     pub async fn close(&self) -> Result<(), SessionError<P::Error>> {
         let Some(open) = lock(&self.state).session.take() else { return Ok(()) };
         let mut attempts = Attempts::new(self.timeout);
+
         // Expiry is idempotent.
         let expire = || Command::Expire { session: open.id, time: (self.clock)() };
         match self.send(expire, &mut attempts, &mut false).await? {
@@ -274,24 +286,31 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
 
     /// Returns the open session, registering one if necessary.
     async fn open(&self, attempts: &mut Attempts) -> Result<SessionId, SessionError<P::Error>> {
-        let Ok(_one) = timeout_at(attempts.deadline, self.registering.lock()).await else {
+        let Ok(_registering) = timeout_at(attempts.deadline, self.registering.lock()).await else {
             return Err(attempts.not_applied());
         };
+        // Another task may have registered while this one waited for the lock.
         if let Some(id) = self.session() {
             return Ok(id);
         }
+
         // A lost reply only leaves an unused session behind.
         let register = || Command::Register { time: (self.clock)() };
         let registered = self.send(register, attempts, &mut false).await.map_err(|error| match error {
             SessionError::Unknown { waited, last } => SessionError::NotApplied { waited, last },
             error => error,
         });
+
         match registered? {
             Reply::Registered { session: id, outstanding } => {
-                let open =
-                    Open { id, outstanding: outstanding.max(1).into(), next: 1, waiting: BTreeSet::new() };
+                let open = OpenSession {
+                    id,
+                    outstanding: outstanding.max(1).into(),
+                    next: 1,
+                    waiting: BTreeSet::new(),
+                };
                 lock(&self.state).session = Some(open);
-                self.room.notify_waiters();
+                self.slot_freed.notify_waiters();
                 Ok(id)
             }
             reply => Err(SessionError::Unexpected { reply }),
@@ -302,37 +321,47 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
     async fn slot(&self, attempts: &mut Attempts) -> Result<Slot<'_>, SessionError<P::Error>> {
         loop {
             // Register before checking, so that no wakeup is missed.
-            let free: Notified<'_> = self.room.notified();
-            match self.try_place() {
-                Ok(Some(slot)) => return Ok(slot),
-                Ok(None) => {
+            let slot_freed: Notified<'_> = self.slot_freed.notified();
+            match self.try_reserve() {
+                Reservation::Reserved(slot) => return Ok(slot),
+                Reservation::Full => {
                     attempts.last = "blocked by the session's other pending commands".to_owned();
-                    if timeout_at(attempts.deadline, free).await.is_err() {
+                    let timed_out = timeout_at(attempts.deadline, slot_freed).await.is_err();
+                    if timed_out {
                         return Err(attempts.not_applied());
                     }
                 }
-                Err(NoSession) => {
+                Reservation::NoSession => {
                     self.open(attempts).await?;
                 }
             }
         }
     }
 
-    fn try_place(&self) -> Result<Option<Slot<'_>>, NoSession> {
+    /// Takes the next sequence number, if the session has a free slot.
+    fn try_reserve(&self) -> Reservation<'_> {
         let mut state = lock(&self.state);
-        let open = state.session.as_mut().ok_or(NoSession)?;
-        let seq = open.next;
-        if seq - open.acknowledged() > open.outstanding {
-            return Ok(None);
+        let Some(open) = state.session.as_mut() else { return Reservation::NoSession };
+        if !open.has_free_slot() {
+            return Reservation::Full;
         }
+
+        let seq = open.next;
         open.next += 1;
         open.waiting.insert(seq);
+
         // Waiters are woken one at a time: when a slot is released, and by a waiter that sees another free
         // slot.
-        if open.next - open.acknowledged() <= open.outstanding {
-            self.room.notify_one();
+        if open.has_free_slot() {
+            self.slot_freed.notify_one();
         }
-        Ok(Some(Slot { state: &self.state, room: &self.room, session: open.id, seq }))
+
+        Reservation::Reserved(Slot {
+            state: &self.state,
+            slot_freed: &self.slot_freed,
+            session: open.id,
+            seq,
+        })
     }
 
     /// Sends the command in this slot until it gets a reply. Returns `None` if the session expired and the
@@ -343,8 +372,10 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         command: &Bytes,
         attempts: &mut Attempts,
     ) -> Result<Option<Bytes>, SessionError<P::Error>> {
-        let (session, seq) = (slot.session, slot.seq);
+        let session = slot.session;
+        let seq = slot.seq;
         let mut maybe_applied = false;
+
         loop {
             let apply = || Command::Apply {
                 session,
@@ -353,23 +384,29 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
                 time: (self.clock)(),
                 command: command.clone(),
             };
+
             match self.send(apply, attempts, &mut maybe_applied).await? {
                 Reply::Applied(reply) => return Ok(Some(reply)),
                 Reply::UnknownSession => {
                     self.forget(session);
+
+                    // A new session could not detect a duplicate, so a retry might apply the command twice.
                     if maybe_applied {
                         return Err(SessionError::Expired { session, last: attempts.last.clone() });
                     }
+
                     attempts.last = format!("session {session} has expired");
-                    if attempts.pause().await {
-                        return Ok(None);
+                    let has_time = attempts.pause().await;
+                    if !has_time {
+                        return Err(attempts.not_applied());
                     }
-                    return Err(attempts.not_applied());
+                    return Ok(None);
                 }
                 // Not applied yet. There will be room once other commands are acknowledged.
                 reply @ (Reply::TooFarAhead | Reply::Full) => {
                     attempts.last = format!("refused: {reply:?}");
-                    if !attempts.pause().await {
+                    let has_time = attempts.pause().await;
+                    if !has_time {
                         return Err(attempts.failed(maybe_applied));
                     }
                 }
@@ -387,31 +424,45 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
     ) -> Result<Reply, SessionError<P::Error>> {
         loop {
             let fail_fast = attempts.fail_fast && !*maybe_applied;
-            match self.attempt(command(), attempts.deadline, fail_fast).await {
-                Ended::Replied(reply) => return Ok(reply),
-                Ended::Late => {
+            let (error, failure) = match self.attempt(command(), attempts.deadline, fail_fast).await {
+                AttemptOutcome::Replied(reply) => return Ok(reply),
+                AttemptOutcome::TimedOut => {
+                    // The abandoned proposal may still be applied.
                     "timed out waiting for a reply".clone_into(&mut attempts.last);
                     return Err(attempts.failed(true));
                 }
-                Ended::Failed(error, failure) => {
-                    *maybe_applied |= failure.maybe_applied;
-                    attempts.last = error.to_string();
-                    if !failure.again && !*maybe_applied {
-                        return Err(SessionError::Refused(error));
-                    }
-                    if fail_fast && !*maybe_applied {
-                        let last = attempts.last.clone();
-                        return Err(SessionError::NotApplied { waited: Duration::ZERO, last });
-                    }
-                    if !failure.again || !attempts.pause().await {
-                        return Err(attempts.failed(*maybe_applied));
-                    }
-                }
+                AttemptOutcome::Failed(error, failure) => (error, failure),
+            };
+
+            // A later attempt that is refused says nothing about an earlier one.
+            *maybe_applied |= failure.maybe_applied;
+            attempts.last = error.to_string();
+
+            let had_no_effect = !*maybe_applied;
+            if had_no_effect && !failure.again {
+                return Err(SessionError::Refused(error));
+            }
+            if had_no_effect && fail_fast {
+                let last = attempts.last.clone();
+                return Err(SessionError::NotApplied { waited: Duration::ZERO, last });
+            }
+            if !failure.again {
+                return Err(attempts.failed(*maybe_applied));
+            }
+
+            let has_time = attempts.pause().await;
+            if !has_time {
+                return Err(attempts.failed(*maybe_applied));
             }
         }
     }
 
-    async fn attempt(&self, command: Command, deadline: Instant, fail_fast: bool) -> Ended<P::Error> {
+    async fn attempt(
+        &self,
+        command: Command,
+        deadline: Instant,
+        fail_fast: bool,
+    ) -> AttemptOutcome<P::Error> {
         let proposal = async {
             if fail_fast {
                 self.proposer.try_propose(command).await
@@ -419,13 +470,14 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
                 self.proposer.propose(command).await
             }
         };
+
         match timeout_at(deadline, proposal).await {
-            Ok(Ok(reply)) => Ended::Replied(reply),
+            Ok(Ok(reply)) => AttemptOutcome::Replied(reply),
             Ok(Err(error)) => {
                 let failure = P::failure(&error);
-                Ended::Failed(error, failure)
+                AttemptOutcome::Failed(error, failure)
             }
-            Err(_elapsed) => Ended::Late,
+            Err(_elapsed) => AttemptOutcome::TimedOut,
         }
     }
 
@@ -435,7 +487,7 @@ impl<M: StateMachine, P: Propose> Client<M, P> {
         if state.session.as_ref().is_some_and(|open| open.id == session) {
             state.session = None;
             drop(state);
-            self.room.notify_waiters();
+            self.slot_freed.notify_waiters();
         }
     }
 }
@@ -450,12 +502,18 @@ impl<M, P> fmt::Debug for Client<M, P> {
     }
 }
 
-struct NoSession;
+/// The result of [`Client::try_reserve`].
+enum Reservation<'a> {
+    Reserved(Slot<'a>),
+    /// The next command would be too far ahead of what is acknowledged.
+    Full,
+    NoSession,
+}
 
 /// A command's sequence number. While the slot lives, neither it nor any later number is acknowledged.
 struct Slot<'a> {
     state: &'a Mutex<State>,
-    room: &'a Notify,
+    slot_freed: &'a Notify,
     session: SessionId,
     seq: u64,
 }
@@ -477,7 +535,7 @@ impl Drop for Slot<'_> {
         {
             open.waiting.remove(&self.seq);
         }
-        self.room.notify_one();
+        self.slot_freed.notify_one();
     }
 }
 
@@ -486,18 +544,19 @@ impl Attempts {
     const MAX_PAUSE: Duration = Duration::from_millis(100);
 
     /// Effectively infinite, yet small enough not to overflow a deadline.
-    const FOR_EVER: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
+    const FOREVER: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
     fn new(timeout: Duration) -> Self {
         let pause = Duration::from_millis(1);
         let last = "another task is registering the session".to_owned();
         let began = Instant::now();
-        Self { began, timeout, deadline: began + timeout.min(Self::FOR_EVER), pause, last, fail_fast: false }
+        Self { began, timeout, deadline: began + timeout.min(Self::FOREVER), pause, last, fail_fast: false }
     }
 
     /// Returns the time spent so far, or the timeout if no time remains for another attempt.
     fn waited(&self) -> Duration {
-        if Instant::now() + self.pause >= self.deadline { self.timeout } else { self.began.elapsed() }
+        let is_out_of_time = Instant::now() + self.pause >= self.deadline;
+        if is_out_of_time { self.timeout } else { self.began.elapsed() }
     }
 
     /// Waits before the next attempt. Returns `false` if no time remains for one.
@@ -506,6 +565,7 @@ impl Attempts {
         if until >= self.deadline {
             return false;
         }
+
         sleep_until(until).await;
         self.pause = (self.pause * 2).min(Self::MAX_PAUSE);
         true
