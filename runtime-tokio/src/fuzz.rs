@@ -21,6 +21,7 @@ use crate::{
 /// If a decoded value does not survive a round trip.
 pub fn peer(bytes: &[u8]) {
     snapshots(bytes);
+
     let request = Bytes::copy_from_slice(bytes);
     let mut rest = request.clone();
     if let Ok(ticket) = forward::take_ticket(&mut rest)
@@ -31,16 +32,19 @@ pub fn peer(bytes: &[u8]) {
     if let Ok(answer) = forward::decode_answer(request.clone()) {
         assert!(forward::decode_answer(forward::encode_answer(answer)).is_ok());
     }
+
     if let Ok(report) = divergence::Report::decode(bytes) {
         assert!(divergence::Report::is_report(bytes));
         assert_eq!(report.encode(), request);
     }
+
     if let Ok(command) = sessions::Command::try_from(request.clone()) {
         assert_eq!(Bytes::from(command), request);
     }
     if let Ok(reply) = sessions::Reply::try_from(request.clone()) {
         assert_eq!(Bytes::from(reply), request);
     }
+
     if let Ok(Ok(trace)) = std::str::from_utf8(bytes).map(str::parse::<TraceContext>) {
         assert_eq!(trace.to_string().parse(), Ok(trace));
     }
@@ -50,27 +54,30 @@ pub fn peer(bytes: &[u8]) {
 /// guess.
 fn snapshots(bytes: &[u8]) {
     let mut stream = bytes;
-    let mut next = now(frame::read_opening(&mut stream));
+    let mut next = poll_once(frame::read_opening(&mut stream));
     while let Ok(frame) = next {
-        check(&frame);
-        next = now(frame::read(&mut stream));
+        check_round_trip(&frame);
+        next = poll_once(frame::read(&mut stream));
     }
+
     if let Some((kind, body)) = bytes.split_first()
         && let Ok(frame) = Frame::decode(*kind, Bytes::copy_from_slice(body))
     {
-        check(&frame);
+        check_round_trip(&frame);
     }
 }
 
-fn check(frame: &Frame) {
+fn check_round_trip(frame: &Frame) {
     let written = frame.encode();
-    let again = now(frame::read(&mut &written[..])).expect("an encoded frame decodes");
+    let decoded = poll_once(frame::read(&mut &written[..])).expect("an encoded frame decodes");
+
     // Texts are truncated, possibly within a character.
-    assert!(again == *frame || matches!(frame, Frame::Refused { .. }), "{frame:?} became {again:?}");
+    let has_text = matches!(frame, Frame::Refused { .. });
+    assert!(decoded == *frame || has_text, "{frame:?} became {decoded:?}");
 }
 
 /// Runs a future that reads from memory, and so never waits.
-fn now<T>(future: impl Future<Output = T>) -> T {
+fn poll_once<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,
         Poll::Pending => unreachable!("there is nothing to wait for"),

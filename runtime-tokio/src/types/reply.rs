@@ -86,9 +86,12 @@ impl fmt::Debug for AnyReply {
 pub(super) fn cast<T: 'static, U: 'static>(value: T) -> Result<U, T> {
     let mut slot = Some(value);
     let taken = (&mut slot as &mut dyn Any).downcast_mut::<Option<U>>().and_then(Option::take);
-    match (taken, slot) {
-        (Some(value), _) => Ok(value),
-        (None, Some(value)) => Err(value),
-        (None, None) => unreachable!("the value was either taken or left"),
+    if let Some(value) = taken {
+        return Ok(value);
+    }
+
+    match slot {
+        Some(value) => Err(value),
+        None => unreachable!("the value was either taken or left"),
     }
 }

@@ -85,7 +85,16 @@ pub(crate) struct Gauges {
     node: NodeId,
     level: MetricsLevel,
     /// The group and peer series published so far, so that vanished ones can be set to zero.
-    told: BTreeSet<(Option<GroupId>, Option<NodeId>)>,
+    published: BTreeSet<Series>,
+}
+
+/// The labels of a set of gauges, other than the node.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Series {
+    /// `None` unless metrics are per group.
+    group: Option<GroupId>,
+    /// `None` for the gauges that are not about a peer.
+    peer: Option<NodeId>,
 }
 
 /// The aggregate of all groups that share a series.
@@ -116,7 +125,7 @@ struct PeerSum {
 
 const ROLES: [&str; 4] = ["follower", "pre_candidate", "candidate", "leader"];
 
-const fn role(role: RoleKind) -> usize {
+const fn role_index(role: RoleKind) -> usize {
     match role {
         RoleKind::Follower => 0,
         RoleKind::PreCandidate => 1,
@@ -127,16 +136,18 @@ const fn role(role: RoleKind) -> usize {
 
 impl Sum {
     fn add(&mut self, group: &GroupSample) {
-        if let Some(count) = self.roles.get_mut(role(group.role)) {
+        if let Some(count) = self.roles.get_mut(role_index(group.role)) {
             *count += 1;
         }
         self.leaderless += u64::from(!group.has_leader);
         self.term = self.term.max(group.term);
+
         self.commit = self.commit.saturating_add(group.commit);
         self.applied = self.applied.saturating_add(group.applied);
         self.last = self.last.saturating_add(group.last);
         self.entries = self.entries.saturating_add(group.entries);
         self.apply_lag = self.apply_lag.max(group.commit.saturating_sub(group.applied));
+
         self.uncommitted_bytes += group.uncommitted_bytes;
         self.unpersisted_bytes += group.unpersisted_bytes;
         self.cached_bytes += group.cached_bytes;
@@ -146,6 +157,7 @@ impl Sum {
         self.queues.messages += group.queues.messages;
         self.queues.message_bytes += group.queues.message_bytes;
         self.queues.apply += group.queues.apply;
+
         for peer in &group.peers {
             let sum = self.peers.entry(peer.peer).or_default();
             sum.lag = sum.lag.max(peer.lag);
@@ -157,7 +169,7 @@ impl Sum {
 
 impl Gauges {
     pub(crate) const fn new(node: NodeId, level: MetricsLevel) -> Self {
-        Self { node, level, told: BTreeSet::new() }
+        Self { node, level, published: BTreeSet::new() }
     }
 
     /// Publishes the samples of all of this node's groups. A group that is missing is reported as gone.
@@ -170,42 +182,59 @@ impl Gauges {
         if self.level == MetricsLevel::Off {
             return;
         }
+
         gauge!(names::QUEUE.name, with(&labels(self.node, None), "queue", "store")).set(store as f64);
+
+        let sums = self.aggregate(groups);
+        let mut current = BTreeSet::new();
+        for (&group, sum) in &sums {
+            current.insert(Series { group, peer: None });
+            current.extend(sum.peers.keys().map(|&peer| Series { group, peer: Some(peer) }));
+        }
+
+        // A series that has vanished would otherwise keep its last value.
+        for vanished in self.published.difference(&current) {
+            match vanished.peer {
+                Some(peer) => self.publish_peer(vanished.group, peer, PeerSum::default()),
+                None => self.publish_sum(vanished.group, &Sum::default()),
+            }
+        }
+
+        for (group, sum) in &sums {
+            self.publish_sum(*group, sum);
+            for (peer, sum) in &sum.peers {
+                self.publish_peer(*group, *peer, *sum);
+            }
+        }
+        self.published = current;
+    }
+
+    /// Sums the samples by the value of their `group` label.
+    fn aggregate<'a>(
+        &self,
+        groups: impl IntoIterator<Item = (GroupId, &'a GroupSample)>,
+    ) -> BTreeMap<Option<GroupId>, Sum> {
         let mut sums: BTreeMap<Option<GroupId>, Sum> = BTreeMap::new();
         if self.level == MetricsLevel::PerHost {
             // A node without groups still publishes its series.
             sums.entry(None).or_default();
         }
+
         for (group, sample) in groups {
             let group = (self.level == MetricsLevel::PerGroup).then_some(group);
             sums.entry(group).or_default().add(sample);
         }
-        let mut told = BTreeSet::new();
-        for (group, sum) in &sums {
-            told.insert((*group, None));
-            told.extend(sum.peers.keys().map(|peer| (*group, Some(*peer))));
-        }
-        for (group, peer) in self.told.difference(&told) {
-            match peer {
-                Some(peer) => self.tell_peer(*group, *peer, PeerSum::default()),
-                None => self.tell_sum(*group, &Sum::default()),
-            }
-        }
-        for (group, sum) in &sums {
-            self.tell_sum(*group, sum);
-            for (peer, sum) in &sum.peers {
-                self.tell_peer(*group, *peer, *sum);
-            }
-        }
-        self.told = told;
+        sums
     }
 
-    fn tell_sum(&self, group: Option<GroupId>, sum: &Sum) {
+    fn publish_sum(&self, group: Option<GroupId>, sum: &Sum) {
         let labels = labels(self.node, group);
         let set = |metric: names::Metric, value: u64| gauge!(metric.name, labels.clone()).set(value as f64);
+
         for (name, groups) in ROLES.into_iter().zip(sum.roles) {
             gauge!(names::GROUPS.name, with(&labels, "role", name)).set(groups as f64);
         }
+
         set(names::HAS_LEADER, u64::from(sum.leaderless == 0));
         set(names::TERM, sum.term);
         set(names::COMMIT_INDEX, sum.commit);
@@ -213,6 +242,7 @@ impl Gauges {
         set(names::LAST_INDEX, sum.last);
         set(names::LOG_ENTRIES, sum.entries);
         set(names::APPLY_LAG, sum.apply_lag);
+
         let queues = [
             ("proposals", sum.queues.proposals),
             ("reads", sum.queues.reads),
@@ -222,6 +252,7 @@ impl Gauges {
         for (queue, waiting) in queues {
             gauge!(names::QUEUE.name, with(&labels, "queue", queue)).set(waiting as f64);
         }
+
         let bytes = [
             ("proposals", sum.queues.proposal_bytes),
             ("messages", sum.queues.message_bytes),
@@ -234,7 +265,7 @@ impl Gauges {
         }
     }
 
-    fn tell_peer(&self, group: Option<GroupId>, peer: NodeId, sum: PeerSum) {
+    fn publish_peer(&self, group: Option<GroupId>, peer: NodeId, sum: PeerSum) {
         let labels = with(&labels(self.node, group), "peer", peer.0.to_string());
         gauge!(names::PEER_LAG.name, labels.clone()).set(sum.lag as f64);
         gauge!(names::PEER_INFLIGHT.name, labels.clone()).set(sum.inflight_bytes as f64);

@@ -48,6 +48,7 @@ impl Meters {
         if level != MetricsLevel::Off {
             super::describe();
         }
+
         let host = match level {
             MetricsLevel::PerHost => Meter::new(&labels(node, None)),
             MetricsLevel::Off | MetricsLevel::PerGroup => Meter::off(),
@@ -56,13 +57,13 @@ impl Meters {
             MetricsLevel::PerHost | MetricsLevel::PerGroup => StoreMeter::new(&labels(node, None)),
             MetricsLevel::Off => StoreMeter::off(),
         };
-        let [unroutable, mismatches] =
-            [names::MESSAGES_REFUSED, names::STATE_MISMATCHES].map(|metric| match level {
-                MetricsLevel::PerHost | MetricsLevel::PerGroup => {
-                    counter!(metric.name, labels(node, None))
-                }
-                MetricsLevel::Off => Counter::noop(),
-            });
+        let node_counter = |metric: Metric| match level {
+            MetricsLevel::PerHost | MetricsLevel::PerGroup => counter!(metric.name, labels(node, None)),
+            MetricsLevel::Off => Counter::noop(),
+        };
+        let unroutable = node_counter(names::MESSAGES_REFUSED);
+        let mismatches = node_counter(names::STATE_MISMATCHES);
+
         Self { node, level, host: Arc::new(host), store: Arc::new(store), unroutable, mismatches }
     }
 
@@ -252,7 +253,7 @@ struct SnapshotHandles {
     progress: Gauge,
 }
 
-const fn class(class: Class) -> usize {
+const fn class_index(class: Class) -> usize {
     match class {
         Class::Control => 0,
         Class::Append => 1,
@@ -262,7 +263,7 @@ const fn class(class: Class) -> usize {
 impl Meter {
     /// Returns a meter that records nothing.
     pub(crate) fn off() -> Self {
-        Self::with(&|_, _| Counter::noop(), &|_, _| Gauge::noop(), &|_, _| Histogram::noop())
+        Self::register(&|_, _| Counter::noop(), &|_, _| Gauge::noop(), &|_, _| Histogram::noop())
     }
 
     fn new(labels: &[Label]) -> Self {
@@ -270,14 +271,15 @@ impl Meter {
             Some((name, value)) => with(labels, name, value),
             None => labels.to_vec(),
         };
-        Self::with(
+        Self::register(
             &|metric, label| counter!(metric.name, labels(label)),
             &|metric, label| gauge!(metric.name, labels(label)),
             &|metric, label| histogram!(metric.name, labels(label)),
         )
     }
 
-    fn with(
+    /// Creates each handle from its metric and an optional extra label.
+    fn register(
         counter: &dyn Fn(Metric, Option<(&'static str, &'static str)>) -> Counter,
         gauge: &dyn Fn(Metric, Option<(&'static str, &'static str)>) -> Gauge,
         histogram: &dyn Fn(Metric, Option<(&'static str, &'static str)>) -> Histogram,
@@ -412,15 +414,15 @@ impl Meter {
     }
 
     /// A message was sent to a peer.
-    pub(crate) fn sent(&self, of: Class) {
-        if let Some(sent) = self.sent.get(class(of)) {
+    pub(crate) fn sent(&self, class: Class) {
+        if let Some(sent) = self.sent.get(class_index(class)) {
             sent.increment(1);
         }
     }
 
     /// A message was received.
-    pub(crate) fn received(&self, of: Class) {
-        if let Some(received) = self.received.get(class(of)) {
+    pub(crate) fn received(&self, class: Class) {
+        if let Some(received) = self.received.get(class_index(class)) {
             received.increment(1);
         }
     }
@@ -439,6 +441,7 @@ impl Meter {
     pub(crate) fn snapshot(&self, kind: SnapshotKind, length: Option<u64>) -> SnapshotMeter {
         let handles = self.snapshots[kind as usize].clone();
         handles.active.increment(1.0);
+
         let meter = SnapshotMeter {
             handles,
             begun: Instant::now(),

@@ -101,7 +101,6 @@ impl Recording {
     /// Sets whether to record payloads. Without them a recording is far smaller, is not confidential, and
     /// replays equally well. The default, [`Payloads::Kept`], stores each payload that arrives during
     /// recording once.
-    /// [`Payloads::Kept`]: those that come while it is recorded are in it, once each.
     pub const fn payloads(mut self, payloads: Payloads) -> Self {
         self.payloads = payloads;
         self
@@ -140,12 +139,14 @@ impl Recording {
             now,
             payloads: self.payloads,
         };
+
         let record_queue = Arc::new(RecordQueue::default());
         let to_disk = self.sink.is_none();
         record_queue.lock().sink = self.sink.take();
-        let (max_bytes, actions) = (if to_disk { self.max_bytes } else { u64::MAX }, self.actions);
+
+        let max_bytes = if to_disk { self.max_bytes } else { u64::MAX };
         let recorder =
-            Recorder::new(head.clone(), config, recovered, record_queue.clone(), max_bytes, actions);
+            Recorder::new(head.clone(), config, recovered, record_queue.clone(), max_bytes, self.actions);
         if to_disk {
             writer::start(self, head, &record_queue, alive);
         }

@@ -17,11 +17,11 @@ use super::{DumpError, RecordingDump, RecordingEnded, RecordingStatus};
 const MAX_WAITING: usize = 16 << 20;
 
 /// A buffer that grows beyond this releases its memory.
-const SPARE: usize = 4 << 20;
+const MAX_SPARE_BYTES: usize = 4 << 20;
 
 /// How long the writer sleeps after being woken, so that it writes only a few times per second under any
 /// load.
-const REST: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// State shared by the driver, the writer and status readers.
 #[derive(Default, Debug)]
@@ -35,8 +35,9 @@ pub(crate) struct RecordQueue {
 pub(super) struct Waiting {
     /// The encoded notes, concatenated.
     pub(super) notes: Vec<u8>,
-    /// The offsets at which segments start, and how many of the bytes are core state.
+    /// The offsets in `notes` at which segments start.
     pub(super) begins: Vec<usize>,
+    /// How many bytes of `notes` are core state.
     pub(super) begin_bytes: usize,
     pub(super) dumps: Vec<Dump>,
     /// Set once no more notes will arrive.
@@ -91,6 +92,7 @@ impl RecordQueue {
             waiting.dumps.push(Dump { dir, answer });
         }
         self.wake.notify_one();
+
         answered.await.unwrap_or_else(|_| {
             let why = self.status().ended.unwrap_or(RecordingEnded::Stopped);
             Err(DumpError::Ended { why })
@@ -108,7 +110,11 @@ impl RecordQueue {
             sink(notes);
             notes.clear();
             *begin_bytes = 0;
-        } else if mem::take(&mut waiting.asleep) {
+            return;
+        }
+
+        if waiting.asleep {
+            waiting.asleep = false;
             drop(waiting);
             self.wake.notify_one();
         }
@@ -122,23 +128,25 @@ impl RecordQueue {
 
     /// Waits for work and takes all of it, for the writer. Clears and reuses `notes`.
     pub(super) fn take(&self, mut notes: Vec<u8>) -> Taken {
-        let asleep = |waiting: &mut Waiting| {
+        let must_sleep = |waiting: &mut Waiting| {
             waiting.asleep = waiting.notes.is_empty() && !waiting.is_urgent();
             waiting.asleep
         };
-        let mut waiting = self.wake.wait_while(self.lock(), asleep).unwrap_or_else(PoisonError::into_inner);
+        let mut waiting =
+            self.wake.wait_while(self.lock(), must_sleep).unwrap_or_else(PoisonError::into_inner);
+
+        // Let more notes arrive, so that they share one write.
         if !waiting.is_urgent() {
-            let rest = self.wake.wait_timeout_while(waiting, REST, |waiting| !waiting.is_urgent());
-            waiting = rest.unwrap_or_else(PoisonError::into_inner).0;
+            let waited = self.wake.wait_timeout_while(waiting, BATCH_DELAY, |waiting| !waiting.is_urgent());
+            waiting = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
+
         notes.clear();
-        notes.shrink_to(SPARE);
+        notes.shrink_to(MAX_SPARE_BYTES);
+        waiting.begin_bytes = 0;
         Taken {
             notes: mem::replace(&mut waiting.notes, notes),
-            begins: {
-                waiting.begin_bytes = 0;
-                mem::take(&mut waiting.begins)
-            },
+            begins: mem::take(&mut waiting.begins),
             dumps: mem::take(&mut waiting.dumps),
             over: waiting.over,
         }
@@ -151,9 +159,11 @@ impl RecordQueue {
             tracing::warn!(%node, %why, "recording stopped; the node continues without it");
         }
         waiting.status.ended.get_or_insert(why);
+
         // Dropping the requests tells their callers that no copy will be made.
         waiting.dumps.clear();
-        (waiting.notes, waiting.begins) = (Vec::new(), Vec::new());
+        waiting.notes = Vec::new();
+        waiting.begins = Vec::new();
     }
 }
 

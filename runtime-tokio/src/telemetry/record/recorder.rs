@@ -1,6 +1,6 @@
 //! The driver's side of the recorder. Encodes steps into a buffer without blocking.
 
-use std::{mem, sync::Arc, thread};
+use std::{sync::Arc, thread};
 
 use quorate_core::{
     Action, Config, Input, Instant, Raft, Recovered,
@@ -55,7 +55,7 @@ impl Recorder {
             steps: 0,
             polls: Polls::default(),
         };
-        recorder.begin(Origin::Start(config, recovered));
+        recorder.begin_segment(Origin::Start(config, recovered));
         recorder
     }
 
@@ -64,8 +64,10 @@ impl Recorder {
         self.steps += 1;
         self.head.now = now;
         if self.lost {
-            return self.miss();
+            self.count_missing_step();
+            return;
         }
+
         let before = self.polls.before_step();
         self.put(|note, waiting| {
             if let Some(polled) = before {
@@ -80,12 +82,17 @@ impl Recorder {
     pub(crate) fn polled(&mut self, raft: &Raft, action: Option<&Action>) {
         if self.lost {
             if action.is_none() {
-                self.begin_another(raft);
+                self.begin_segment_if_due(raft);
             }
-        } else if let Some(polled) = self.polls.polled(action) {
+            return;
+        }
+
+        if let Some(polled) = self.polls.polled(action) {
             self.put(|note, waiting| note(&NoteRef::Polled(polled), waiting));
-            self.begin_another(raft);
-        } else if let Some(action) = action.filter(|_| self.actions) {
+            self.begin_segment_if_due(raft);
+        } else if let Some(action) = action
+            && self.actions
+        {
             self.put(|note, waiting| note(&NoteRef::Action(action), waiting));
         }
     }
@@ -102,18 +109,27 @@ impl Recorder {
 
     /// Starts a new segment if one is due. Requires an empty action queue, so that a replay of the segment
     /// needs no earlier actions.
-    fn begin_another(&mut self, raft: &Raft) {
-        let inputs = self.bytes - self.begin_bytes;
-        let full = self.bytes >= self.max_bytes / 4 && inputs >= self.begin_bytes.max(self.max_bytes / 8);
+    fn begin_segment_if_due(&mut self, raft: &Raft) {
+        // A segment takes a quarter of the ring. It grows larger if it would otherwise be mostly core state.
+        let input_bytes = self.bytes - self.begin_bytes;
+        let has_enough_inputs = input_bytes >= self.begin_bytes.max(self.max_bytes / 8);
+        let is_full = self.bytes >= self.max_bytes / 4 && has_enough_inputs;
+        if !is_full && !self.lost {
+            return;
+        }
+
         // Queued core states take space too. Without free space, the following steps would be dropped as
         // well.
-        if (full || self.lost) && self.record_queue.lock().has_room() {
-            let origin = if mem::take(&mut self.lost) { Origin::Gap(raft) } else { Origin::Full(raft) };
-            self.begin(origin);
+        if !self.record_queue.lock().has_room() {
+            return;
         }
+
+        let origin = if self.lost { Origin::Gap(raft) } else { Origin::Full(raft) };
+        self.lost = false;
+        self.begin_segment(origin);
     }
 
-    fn begin(&mut self, origin: Origin<'_>) {
+    fn begin_segment(&mut self, origin: Origin<'_>) {
         if !matches!(origin, Origin::Start(..)) {
             self.head.segment += 1;
             self.head.unix_us = clock::wall();
@@ -121,13 +137,16 @@ impl Recorder {
         self.head.steps = self.steps;
         self.polls = Polls::default();
         self.bytes = 0;
+
         let head = self.head.clone();
         self.put(|_, waiting| {
-            waiting.begins.push(waiting.notes.len());
+            let offset = waiting.notes.len();
+            waiting.begins.push(offset);
+
             // Always omit payloads from the core's state. A replay does not need them, and they would make it
             // a hundred times larger.
             pack(&NoteRef::Begin(&head, origin), Payloads::LeftOut, &mut waiting.notes);
-            waiting.begin_bytes += waiting.notes.len() - waiting.begins.last().copied().unwrap_or_default();
+            waiting.begin_bytes += waiting.notes.len() - offset;
         });
         self.begin_bytes = self.bytes;
     }
@@ -141,9 +160,11 @@ impl Recorder {
             self.ended = true;
             return;
         }
+
         let before = waiting.notes.len();
         put(&|note, waiting| pack(note, payloads, &mut waiting.notes), &mut waiting);
         self.bytes += (waiting.notes.len() - before) as u64;
+
         if waiting.is_full() && !self.lost {
             self.lost = true;
             waiting.status.gaps += 1;
@@ -151,7 +172,7 @@ impl Recorder {
         record_queue.added(waiting);
     }
 
-    fn miss(&mut self) {
+    fn count_missing_step(&mut self) {
         self.record_queue.lock().status.missing += 1;
     }
 }
@@ -170,6 +191,7 @@ impl Drop for Recorder {
                 note(&NoteRef::End(Ended::Stopped), waiting);
             });
         }
+
         self.record_queue.over(self.failed || thread::panicking());
     }
 }

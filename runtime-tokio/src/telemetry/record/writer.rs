@@ -24,6 +24,7 @@ pub(super) fn start(recording: Recording, head: Head, record_queue: &Arc<RecordQ
             record_queue.end(node, why);
         }
     };
+
     if let Err(error) = spawn(node, "record", alive, run) {
         record_queue.end(node, RecordingEnded::Failed { why: error.to_string().into() });
     }
@@ -32,9 +33,11 @@ pub(super) fn start(recording: Recording, head: Head, record_queue: &Arc<RecordQ
 fn write(recording: Recording, head: &Head, record_queue: &RecordQueue) -> io::Result<()> {
     let Recording { dir, max_bytes, put, .. } = recording;
     let mut folder = Folder::open(&dir, head, max_bytes, put)?;
+
     let mut buffer = Vec::new();
     loop {
         let Taken { notes, begins, dumps, over } = record_queue.take(buffer);
+
         let mut from = 0;
         for begin in begins {
             folder.add(&notes[from..begin])?;
@@ -42,13 +45,13 @@ fn write(recording: Recording, head: &Head, record_queue: &RecordQueue) -> io::R
             from = begin;
         }
         folder.add(&notes[from..])?;
-        {
-            let status = &mut record_queue.lock().status;
-            (status.bytes, status.on_disk, status.segments) = folder.sizes();
-        }
+        folder.report_sizes(&mut record_queue.lock().status);
+
         for dump in dumps {
-            let _gone = dump.answer.send(folder.dump(dump.dir));
+            let result = folder.dump(dump.dir);
+            let _cancelled = dump.answer.send(result);
         }
+
         if let Some(over) = over {
             return if over.keep { folder.keep() } else { Ok(()) };
         }

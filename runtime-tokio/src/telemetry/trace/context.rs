@@ -57,7 +57,7 @@ pub enum TraceparentError {
 const SAMPLED: u8 = 1;
 
 /// The length of a version 00 header, which is a prefix of every later version.
-const TEXT: usize = 55;
+const HEADER_LEN: usize = 55;
 
 tokio::task_local! {
     static CURRENT: TraceContext;
@@ -142,38 +142,51 @@ impl fmt::Display for TraceContext {
 impl FromStr for TraceContext {
     type Err = TraceparentError;
 
-    /// Versions to come are read as far as they begin like version 00, which the standard asks for.
+    /// Of a later version, reads the parts that version 00 has, as the specification requires.
     fn from_str(text: &str) -> Result<Self, TraceparentError> {
-        let (known, more) = text.split_at_checked(TEXT).ok_or(TraceparentError::Shape)?;
+        let (known, extension) = text.split_at_checked(HEADER_LEN).ok_or(TraceparentError::Shape)?;
         let mut parts = known.split('-');
-        let mut part = |digits: usize| {
-            let part = parts.next().filter(|part| part.len() == digits).ok_or(TraceparentError::Shape)?;
-            let lower = part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-            let number = u128::from_str_radix(part, 16).ok().filter(|_| lower);
-            number.ok_or(TraceparentError::Shape)
-        };
-        let (version, trace, span, flags) = (part(2)?, part(32)?, part(16)?, part(2)?);
+        let version = parse_hex(parts.next(), 2)?;
+        let trace = parse_hex(parts.next(), 32)?;
+        let span = parse_hex(parts.next(), 16)?;
+        let flags = parse_hex(parts.next(), 2)?;
+
         if version == 0xff {
             return Err(TraceparentError::Version);
         }
-        if !(more.is_empty() || version > 0 && more.starts_with('-')) {
+
+        // Only a later version may have more parts.
+        let is_valid_extension = version > 0 && extension.starts_with('-');
+        if !extension.is_empty() && !is_valid_extension {
             return Err(TraceparentError::Shape);
         }
-        let span = u64::try_from(span).ok().and_then(NonZeroU64::new);
+
         let trace = NonZeroU128::new(trace).ok_or(TraceparentError::Zero)?;
-        let span = span.ok_or(TraceparentError::Zero)?;
-        // Two digits.
+        let span = u64::try_from(span).ok().and_then(NonZeroU64::new).ok_or(TraceparentError::Zero)?;
+        // Two hexadecimal digits always fit.
         let flags = u8::try_from(flags).unwrap_or(0);
         Ok(Self { trace: TraceId(trace), span, flags })
     }
 }
 
-/// Names need to be unlike any others, not to be secret: a hash under a random key is good enough.
+/// Parses one part of a header, which must have exactly `digits` lowercase hexadecimal digits.
+fn parse_hex(part: Option<&str>, digits: usize) -> Result<u128, TraceparentError> {
+    let part = part.ok_or(TraceparentError::Shape)?;
+    let is_lowercase_hex = part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    if part.len() != digits || !is_lowercase_hex {
+        return Err(TraceparentError::Shape);
+    }
+
+    u128::from_str_radix(part, 16).map_err(|_| TraceparentError::Shape)
+}
+
+/// Ids must be unique, but need not be secret, so a hash under a random key is enough.
 fn random() -> u64 {
     static KEY: OnceLock<RandomState> = OnceLock::new();
     thread_local! {
         static COUNT: Cell<u64> = const { Cell::new(0) };
     }
+
     let count = COUNT.with(|count| count.replace(count.get().wrapping_add(1)));
     KEY.get_or_init(RandomState::new).hash_one((std::thread::current().id(), count))
 }

@@ -66,7 +66,9 @@ pub fn context_of(span: &Span) -> Option<TraceContext> {
 
 /// Makes the new `span` a child of the remote span `parent`. Does nothing without a propagator.
 pub fn adopt(span: &Span, parent: TraceContext) {
-    if let Some(propagator) = PROPAGATOR.get().filter(|_| !span.is_disabled()) {
+    if let Some(propagator) = PROPAGATOR.get()
+        && !span.is_disabled()
+    {
         propagator.adopt(span, parent);
     }
 }

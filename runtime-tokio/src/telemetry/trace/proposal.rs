@@ -22,10 +22,13 @@ impl Request {
             target: TARGET, Level::DEBUG, "propose",
             %node, %group, bytes, trace_id = Empty, outcome = Empty
         );
-        let context = context_of(&span)
-            .or_else(TraceContext::current)
-            .or_else(|| (!span.is_disabled()).then(TraceContext::random));
-        Self { node, group, span, context: context.map(Box::new) }.named()
+
+        let mut context = context_of(&span).or_else(TraceContext::current);
+        if context.is_none() && !span.is_disabled() {
+            context = Some(TraceContext::random());
+        }
+
+        Self { node, group, span, context: context.map(Box::new) }.with_trace_id()
     }
 
     /// Starts the span of a proposal forwarded to this node.
@@ -43,8 +46,9 @@ impl Request {
         if let Some(context) = context {
             adopt(&span, context);
         }
+
         let context = context.or_else(|| context_of(&span));
-        Self { node, group, span, context: context.map(Box::new) }.named()
+        Self { node, group, span, context: context.map(Box::new) }.with_trace_id()
     }
 
     /// Starts the span for forwarding to `leader`.
@@ -52,7 +56,9 @@ impl Request {
         if self.span.is_disabled() {
             return (Span::none(), self.context());
         }
-        let (node, group) = (self.node, self.group);
+
+        let node = self.node;
+        let group = self.group;
         let span = span!(target: TARGET, parent: &self.span, Level::DEBUG, "forward", %node, %group, %leader);
         let context = context_of(&span).or(self.context());
         (span, context)
@@ -63,7 +69,9 @@ impl Request {
         if self.span.is_disabled() {
             return Stages(None);
         }
-        let (node, group) = (self.node, self.group);
+
+        let node = self.node;
+        let group = self.group;
         let stage = span!(
             target: TARGET, parent: &self.span, Level::DEBUG, "append",
             %node, %group, term = Empty, index = Empty
@@ -80,8 +88,11 @@ impl Request {
         self.context.as_deref().copied()
     }
 
-    fn named(self) -> Self {
-        if let Some(context) = self.context().filter(|_| !self.span.is_disabled()) {
+    /// Records the trace id in the span.
+    fn with_trace_id(self) -> Self {
+        if let Some(context) = self.context()
+            && !self.span.is_disabled()
+        {
             self.span.record("trace_id", tracing::field::display(context.trace_id()));
         }
         self
@@ -111,6 +122,7 @@ impl Stages {
     pub(crate) fn appended(&mut self, term: Term, index: Index) {
         let Some(stage) = &mut self.0 else { return };
         stage.stage.record("term", term.0).record("index", index.0);
+
         stage.at = Some((term, index));
         stage.stage = stage.next(|request, node, group, term, index| {
             span!(target: TARGET, parent: request, Level::DEBUG, "commit", %node, %group, term, index)

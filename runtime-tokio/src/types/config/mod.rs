@@ -220,6 +220,7 @@ impl NodeConfig {
         config.max_clock_drift = self.max_clock_drift;
         config.priority = self.priority;
         config.quiesce_after = self.quiesce_after.unwrap_or(Duration::ZERO);
+
         let limits = &self.limits;
         config.max_append_bytes = limits.max_append_bytes;
         config.max_inflight_messages = limits.max_inflight_messages;
@@ -240,51 +241,58 @@ impl NodeConfig {
         // Otherwise the error would blame the heartbeat interval, which the user has not set.
         if self.heartbeat_interval.is_none() {
             let is_long_enough = self.heartbeat_interval() >= Duration::from_millis(1);
-            time(is_long_enough, "election_timeout", self.election_timeout, "at least 5 ms")?;
+            require_duration(is_long_enough, "election_timeout", self.election_timeout, "at least 5 ms")?;
         }
 
         let mut core = Config::new(NodeId(1));
         self.apply_to(&mut core);
         // Checked below, under the name and unit that it has in this type.
         core.quiesce_after = Duration::ZERO;
-        core.validate().map_err(Self::named)?;
+        core.validate().map_err(Self::core_error)?;
+
         let stall = self.disk_stall_timeout();
         validate_driver(self.request_timeout, self.shutdown_timeout, stall, self.max_pending)?;
+
         if let Some(quiesce) = self.quiesce_after {
             let must = "at least election_timeout, or left out";
-            time(quiesce >= self.election_timeout, "quiesce_after", quiesce, must)?;
+            require_duration(quiesce >= self.election_timeout, "quiesce_after", quiesce, must)?;
         }
+
         let every = self.state_hash_every;
-        rule(every != Some(0), "state_hash_every", 0, "at least 1, or left out")?;
-        self.snapshots.validate().map_err(|error| Self::of("snapshots", &error))?;
-        self.snapshot_limits.validate().map_err(|error| Self::of("snapshot_limits", &error))
+        require(every != Some(0), "state_hash_every", 0, "at least 1, or left out")?;
+
+        self.snapshots.validate().map_err(|error| Self::snapshot_error("snapshots", &error))?;
+        self.snapshot_limits.validate().map_err(|error| Self::snapshot_error("snapshot_limits", &error))
     }
 
     /// Checks that no host-level setting is present, as required for a node of a [`Host`](crate::Host).
     pub(crate) fn validate_at_host(&self) -> Result<(), NodeConfigError> {
-        let own = self.snapshot_limits == SnapshotLimits::default();
-        rule(own, "snapshot_limits", "given", "left out for a node of a Host, which uses the host's limits")
+        let is_default = self.snapshot_limits == SnapshotLimits::default();
+        require(
+            is_default,
+            "snapshot_limits",
+            "given",
+            "left out for a node of a Host, which uses the host's limits",
+        )
     }
 
     /// Converts a snapshot setting error, naming the field as a file does.
-    fn of(table: &str, error: &SnapshotConfigError) -> NodeConfigError {
+    fn snapshot_error(table: &str, error: &SnapshotConfigError) -> NodeConfigError {
         let SnapshotConfigError { field, must, found } = error;
         NodeConfigError { field: format!("{table}.{field}"), value: found.to_string(), rule: must }
     }
 
     /// Converts a core configuration error, naming the field as a file does.
-    fn named(error: quorate_core::ConfigError) -> NodeConfigError {
-        let (name, unit) = match error.field.split_once(" (") {
-            Some((name, _)) => (name, "time"),
-            None if error.field.ends_with("_bytes") => (error.field, "bytes"),
-            None => (error.field, ""),
+    fn core_error(error: quorate_core::ConfigError) -> NodeConfigError {
+        // The core names a duration with its unit in parentheses, and gives its value in µs.
+        let (name, value) = match error.field.split_once(" (") {
+            Some((name, _unit)) => (name, format!("{:?}", Duration::from_micros(error.value))),
+            None if error.field.ends_with("_bytes") => (error.field, format!("{} B", error.value)),
+            None => (error.field, error.value.to_string()),
         };
-        let value = match unit {
-            "time" => format!("{:?}", Duration::from_micros(error.value)),
-            "bytes" => format!("{} B", error.value),
-            _ => error.value.to_string(),
-        };
-        let table = if name.starts_with("max_") && name != "max_clock_drift" { "limits." } else { "" };
+
+        let is_limit = name.starts_with("max_") && name != "max_clock_drift";
+        let table = if is_limit { "limits." } else { "" };
         NodeConfigError { field: format!("{table}{name}"), value, rule: error.rule }
     }
 }
@@ -297,19 +305,31 @@ pub(crate) fn validate_driver(
     max_pending: usize,
 ) -> Result<(), NodeConfigError> {
     const HOUR: Duration = Duration::from_secs(3600);
+
     let range = Duration::from_millis(1)..=HOUR;
     for (field, value) in [("request_timeout", request_timeout), ("disk_stall_timeout", disk_stall_timeout)] {
-        time(range.contains(&value), field, value, "from 1 ms to an hour")?;
+        require_duration(range.contains(&value), field, value, "from 1 ms to an hour")?;
     }
-    time(shutdown_timeout <= HOUR, "shutdown_timeout", shutdown_timeout, "at most an hour")?;
-    rule((1..=1 << 24).contains(&max_pending), "max_pending", max_pending, "from 1 to 16,777,216")
+
+    require_duration(shutdown_timeout <= HOUR, "shutdown_timeout", shutdown_timeout, "at most an hour")?;
+    require((1..=1 << 24).contains(&max_pending), "max_pending", max_pending, "from 1 to 16,777,216")
 }
 
-fn time(ok: bool, field: &str, value: Duration, must: &'static str) -> Result<(), NodeConfigError> {
-    rule(ok, field, format!("{value:?}"), must)
+fn require_duration(
+    ok: bool,
+    field: &str,
+    value: Duration,
+    must: &'static str,
+) -> Result<(), NodeConfigError> {
+    require(ok, field, format!("{value:?}"), must)
 }
 
-fn rule(ok: bool, field: &str, value: impl fmt::Display, rule: &'static str) -> Result<(), NodeConfigError> {
+fn require(
+    ok: bool,
+    field: &str,
+    value: impl fmt::Display,
+    rule: &'static str,
+) -> Result<(), NodeConfigError> {
     if ok {
         return Ok(());
     }

@@ -65,6 +65,7 @@ impl Default for SnapshotPolicy {
             piece_bytes,
             ..
         } = SnapshotRules::default();
+
         let min_pause = Duration::from_secs(10);
         Self {
             automatic,
@@ -102,10 +103,14 @@ impl SnapshotPolicy {
     /// Returns the part that the core decides on.
     pub(crate) fn rules(&self) -> SnapshotRules {
         let mut rules = SnapshotRules::default();
-        (rules.automatic, rules.entries, rules.bytes) = (self.automatic, self.entries, self.bytes);
-        (rules.keep_entries, rules.keep_bytes) = (self.keep_entries, self.keep_bytes);
-        (rules.size_percent, rules.hold_bytes, rules.piece_bytes) =
-            (self.size_percent, self.hold_bytes, self.piece_bytes);
+        rules.automatic = self.automatic;
+        rules.entries = self.entries;
+        rules.bytes = self.bytes;
+        rules.size_percent = self.size_percent;
+        rules.keep_entries = self.keep_entries;
+        rules.keep_bytes = self.keep_bytes;
+        rules.hold_bytes = self.hold_bytes;
+        rules.piece_bytes = self.piece_bytes;
         rules
     }
 
@@ -211,14 +216,17 @@ impl SnapshotLimits {
             let must = "4 KiB to 1 MiB";
             return Err(SnapshotConfigError { field: "chunk_bytes", must, found: chunk });
         }
+
         for (field, found) in [("sends", self.sends), ("receives", self.receives)] {
             if found == 0 || found > 1024 {
                 return Err(SnapshotConfigError { field, must: "1 to 1024", found: found as u64 });
             }
         }
+
         if self.stall_timeout < Duration::from_millis(1) {
             return Err(SnapshotConfigError { field: "stall_timeout", must: "at least 1 ms", found: 0 });
         }
+
         // At a lower rate, one chunk would take so long that the peer would time out.
         for (field, rate) in [("send_rate", self.send_rate), ("receive_rate", self.receive_rate)] {
             if let Some(found) = rate.map(NonZeroU64::get).filter(|rate| *rate < chunk) {
