@@ -61,7 +61,8 @@ pub fn migrate_tables<S: TableService>(machine: &mut DiskMachine<Rows<S>>, entry
 /// Returns the entry that a leader appends at `time`, in µs since the Unix epoch. An empty command makes it a tick.
 #[must_use]
 pub fn stamped(command: &[u8], time: u64, seed: u64) -> Bytes {
-    Envelope { fence: 0, wall: time, seed, stamp: Stamp { reading: time, ..Stamp::default() } }.seal(command)
+    let stamp = Stamp { reading: time, ..Stamp::default() };
+    Envelope { fence: 0, wall: time, seed, stamp }.seal(command)
 }
 
 /// Migrates a machine that belongs to no node to `version`, in the log entry `entry`.
@@ -71,10 +72,9 @@ pub fn migrate<S: Service>(machine: &mut Machine<S>, entry: &Entry, version: u32
 
 fn switch_version<S: Replicate>(machine: &mut S::Machine, entry: &Entry, versions: RangeInclusive<u32>) {
     let envelope = Envelope::open(&entry.payload).0;
-    S::PrivateAdapter::switch_version(
-        machine,
-        Switch { entry: entry.id, envelope, versions, applied_at: entry.id.index, fires_timers: true },
-    );
+    let switch =
+        Switch { entry: entry.id, envelope, versions, applied_at: entry.id.index, fires_timers: true };
+    S::PrivateAdapter::switch_version(machine, switch);
 }
 
 /// Checks that `state` would survive a snapshot.
@@ -111,7 +111,7 @@ pub fn encode_command<T: Serialize + DeserializeOwned>(command: &T) -> Result<By
 /// Decodes a reply as [`Node::propose`](crate::Node::propose) does.
 ///
 /// # Errors
-/// If it stands for a failure, or is no reply of `S`.
+/// If it encodes a failure, or is not a reply of `S`.
 pub fn decode_reply<S: Replicate>(reply: Bytes) -> Result<S::Reply, Error> {
     S::PrivateAdapter::decode(reply)
 }

@@ -30,7 +30,7 @@ impl Hooks {
         self.observer = Some(Arc::new(observer));
     }
 
-    /// Has the node take its disk's free space from `measure`.
+    /// Makes the node call `measure` for its disk's free space.
     pub fn measure_space(&mut self, measure: impl Fn() -> Space + Send + Sync + 'static) {
         self.meter = Some(Meter::Hook(Some(Arc::new(measure))));
     }

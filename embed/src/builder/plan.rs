@@ -25,7 +25,7 @@ const MAX_COMMAND_BYTES: usize = 31 << 20;
 const MAX_EVENT_BUFFER: usize = 1 << 24;
 
 /// A longer [`Builder::propose_timeout`] is cut to this, so that no deadline overflows.
-const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+const MAX_PROPOSE_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// How much faster than its rate a state on disk may be sent, while proposals stay fast.
 const SNAPSHOT_SPEEDUP: u32 = 16;
@@ -37,7 +37,7 @@ const MIN_UNCONFIRMED: u64 = 16 << 20;
 /// A node that has stopped waits this many ticks for a call of its state machine to return.
 const ABANDON_TICKS: u32 = 5;
 
-/// The checked settings of a [`Node`](crate::Node). They serve for each attempt to start it.
+/// The checked settings of a [`Node`](crate::Node). Every attempt to start it uses the same plan.
 pub(super) struct Plan {
     builder: Builder,
     pub(super) options: Options,
@@ -64,6 +64,7 @@ impl Plan {
                     "event_buffer is {event_buffer}, but must be from 1 to 16,777,216"
                 )));
             }
+
             if let Some(backups) = &builder.backups {
                 backups.validate()?;
                 backups.check_first_start(&builder.dir).await?;
@@ -81,7 +82,8 @@ impl Plan {
             }
 
             let mut snapshot_speedup = 1;
-            if kind.is_on_disk() && config.snapshot_limits == SnapshotLimits::default() {
+            let has_default_limits = config.snapshot_limits == SnapshotLimits::default();
+            if kind.is_on_disk() && has_default_limits {
                 // A peer waits for every snapshot, and the database cannot reuse its space meanwhile.
                 config.snapshot_limits.take_rate = None;
                 snapshot_speedup = SNAPSHOT_SPEEDUP;
@@ -102,6 +104,7 @@ impl Plan {
                 switches_manually: builder.switch_manually,
                 large_state_bytes: builder.hooks.large_state_bytes,
             };
+
             let backups = builder.backups.clone();
             let meter = if is_real { Meter::Directory(builder.dir.clone()) } else { Meter::Hook(None) };
             let options = Options {
@@ -117,6 +120,7 @@ impl Plan {
                 trust: builder.trust.clone(),
                 health: builder.health(),
             };
+
             let version = Release { protocol: PROTOCOL, app }.pack();
             Ok(Self { builder, options, version, snapshot_speedup, skips })
         })
@@ -129,11 +133,14 @@ impl Plan {
 
     pub(super) fn checks(&self) -> Checks {
         let CheckPolicy { compares, stops, adopts, build, .. } = self.options.policy;
-        let limit =
+        let unconfirmed_limit =
             self.builder.config.snapshots.bytes.saturating_mul(UNCONFIRMED_SNAPSHOTS).max(MIN_UNCONFIRMED);
 
-        // Any other node compacts its log without a confirmation.
-        let max_unconfirmed = if compares && stops { limit } else { u64::MAX };
+        // Only a node that compares hashes and stops on a difference waits for a confirmation before it
+        // compacts its log.
+        let awaits_confirmation = compares && stops;
+        let max_unconfirmed = if awaits_confirmation { unconfirmed_limit } else { u64::MAX };
+
         let stops_at_panic = self.builder.stop_on_panic;
         Checks { compares, enforces: stops, adopts, max_unconfirmed, stops_at_panic, build }
     }
@@ -147,7 +154,10 @@ impl Plan {
         Box::pin(async move {
             let Options { policy, kind, health, .. } = &self.options;
             monitor.failures.set_build(policy.build);
-            if let Some(dir) = dir.filter(|_| kind.is_typed()) {
+
+            if let Some(dir) = dir
+                && kind.is_typed()
+            {
                 self.skips.install(monitor, &dir, health, policy.tick).await;
             }
         })
@@ -160,21 +170,25 @@ impl Plan {
     /// Adjusts Raft's settings for the replica that reports to `monitor`.
     pub(super) fn tune(&self, raft: RaftBuilder, monitor: &Arc<Monitor>, guard: Arc<Guard>) -> RaftBuilder {
         let raft = raft.leader_preference(self.builder.priority).max_snapshot_speedup(self.snapshot_speedup);
-        let patience = self.options.policy.tick * ABANDON_TICKS;
-        let raft = raft.guard_snapshots(guard).abandon_state_machine_after(patience).resend(Resend::ByCaller);
+        let abandon_after = self.options.policy.tick * ABANDON_TICKS;
+        let raft =
+            raft.guard_snapshots(guard).abandon_state_machine_after(abandon_after).resend(Resend::ByCaller);
 
         // The commands of a hand-written state machine may look like envelopes.
         if !self.options.kind.is_typed() {
             return raft;
         }
+
         let monitor = monitor.clone();
         raft.stamp_proposals(move |proposal| monitor.stopwatch.stamp(proposal))
     }
 }
 
-/// Returns a number that tells builds apart, and is none of the constants of a [`Failure`](crate::confirm::Failure).
+/// Returns a number that identifies a build. It is at least 2, to differ from the constants of a
+/// [`Failure`](crate::confirm::Failure).
 fn build_of(executable: u32, type_name: &str) -> u64 {
-    (u64::from(executable) << 32 | u64::from(crc32c::crc32c(type_name.as_bytes()))).max(2)
+    let type_checksum = crc32c::crc32c(type_name.as_bytes());
+    (u64::from(executable) << 32 | u64::from(type_checksum)).max(2)
 }
 
 impl Builder {
@@ -182,20 +196,24 @@ impl Builder {
     pub(super) fn begin(self, version: u32, registry: RegistryType) -> BoxedFuture<'static, Result<Start>> {
         Box::pin(async move {
             let settings = self.settings(version).map_err(Error::Config)?;
-            let environment = match (self.hooks.environment, self.hooks.network_and_clock) {
-                (Some(environment), _) => environment,
-                (None, Some((network, clock))) => Environment {
+
+            let environment = if let Some(environment) = self.hooks.environment {
+                // The simulator replaces everything.
+                environment
+            } else if let Some((network, clock)) = self.hooks.network_and_clock {
+                // A test cluster has a real directory, but no port.
+                Environment {
                     network: Some(network),
                     clock,
                     ..system::environment(self.dir, self.state, None, None, None).await?
-                },
-                (None, None) => {
-                    let credentials = self.credentials.transpose().map_err(Error::Config)?;
-                    let advertise = settings.advertise.as_ref();
-                    system::environment(self.dir, self.state, advertise, self.listen, credentials.as_ref())
-                        .await?
                 }
+            } else {
+                let credentials = self.credentials.transpose().map_err(Error::Config)?;
+                let advertise = settings.advertise.as_ref();
+                system::environment(self.dir, self.state, advertise, self.listen, credentials.as_ref())
+                    .await?
             };
+
             Start::begin(settings, environment, registry).await
         })
     }
@@ -212,37 +230,54 @@ impl Builder {
             if !(1..=MAX_COMMAND_BYTES).contains(&bytes) {
                 return Err(format!("max_command_bytes is {bytes}, but must be from 1 to 31 MiB"));
             }
+
             // A fenced command always has an envelope.
             *log_bytes = (bytes + entry_overhead() + envelope::BYTES).max(*log_bytes);
         }
-        let entry_bytes =
-            log_bytes.saturating_sub(entry_overhead() + if has_envelope { envelope::BYTES } else { 0 });
+
+        let envelope_bytes = if has_envelope { envelope::BYTES } else { 0 };
+        let entry_bytes = log_bytes.saturating_sub(entry_overhead() + envelope_bytes);
         let command_bytes = self.max_command_bytes.unwrap_or(entry_bytes);
-        Ok(Limits { timeout: self.propose_timeout.min(YEAR), command_bytes, entry_bytes, keys: self.keys })
+        Ok(Limits {
+            timeout: self.propose_timeout.min(MAX_PROPOSE_TIMEOUT),
+            command_bytes,
+            entry_bytes,
+            keys: self.keys,
+        })
     }
 
     pub(super) fn settings(&self, version: u32) -> Result<Settings, String> {
         self.config.validate().map_err(|error| error.to_string())?;
+
         let advertise = self.advertise.as_deref().map(Address::parse).transpose();
         let advertise = advertise.map_err(|why| format!("advertised address: {why}"))?;
         let peers = Address::parse_list(&self.peers).map_err(|why| format!("peers: {why}"))?;
-        if advertise.is_none() && (!peers.is_empty() || self.listen.is_some()) {
+
+        let expects_peers = !peers.is_empty() || self.listen.is_some();
+        if expects_peers && advertise.is_none() {
             return Err("a node with peers needs an advertised address, at which they reach it".into());
         }
-        if self.join_only && peers.iter().all(|peer| Some(peer) == advertise.as_ref()) {
+
+        let knows_another_node = peers.iter().any(|peer| Some(peer) != advertise.as_ref());
+        if self.join_only && !knows_another_node {
             return Err("a node that may only join a cluster needs the address of at least one member".into());
         }
+
         if self.join_only && self.restore.is_some() {
             return Err(
                 "a node that may only join a cluster cannot restore a backup; remove one of the settings"
                     .into(),
             );
         }
-        if let Some(voters) = self.voters.filter(|voters| *voters < 3) {
+
+        if let Some(voters) = self.voters
+            && voters < 3
+        {
             return Err(format!(
                 "the number of voters is {voters}, but must be at least 3 to survive a failure"
             ));
         }
+
         Ok(Settings {
             advertise,
             peers,

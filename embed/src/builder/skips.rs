@@ -19,9 +19,11 @@ use crate::{
 /// Lists the steps to skip, so that an operator needs no new build.
 const VARIABLE: &str = "QUORATE_SKIP";
 
-/// After a crash in a replay, a start waits this many ticks for a step to skip, and looks for one this often.
+/// After a crash during a replay, the next start waits this many ticks for the operator to skip the step.
 const PAUSE_TICKS: u32 = 3;
-const LOOKS_PER_TICK: u32 = 10;
+
+/// How often the skip file is read during that wait.
+const POLLS_PER_TICK: u32 = 10;
 
 #[derive(Default)]
 pub(super) struct Skips(BTreeSet<Place>);
@@ -38,27 +40,30 @@ impl Skips {
                 )
             })
         };
+
         let places = text.split(',').filter(|place| !place.trim().is_empty());
         places.map(parse).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Tells a new replica's monitor what to skip, and reports a step during which the previous run in `dir` has ended.
+    /// Tells a new replica's monitor what to skip. If the previous run in `dir` ended during a step, reports that step.
     pub(super) async fn install(&self, monitor: &Monitor, dir: &Path, health: &Health, tick: Duration) {
         let mut suspects = BTreeSet::new();
         match ReplayNote::open(dir) {
-            Ok((note, last)) => {
+            Ok((note, crashed_at)) => {
                 suspects = note.suspects();
                 monitor.failures.begin_noting(note);
 
-                if let Some(place) = last {
-                    health.pause(report_crash(monitor, place));
+                if let Some(place) = crashed_at {
+                    let problem = report_crash(monitor, place);
+                    health.pause(problem);
                     self.await_operator(place, dir, tick).await;
                 }
             }
             Err(error) => warn!(%error, "a step that ends the process will not be named"),
         }
 
-        // A wrong number must not erase a command that was acknowledged, or fail a later one.
+        // Only suspects are skipped without a try, so that a wrong number cannot erase a command that was
+        // acknowledged, or fail a later one.
         let places = self.0.iter().copied().chain(skip_file::read(dir)).collect();
         monitor.failures.set_operators_skips(&places, &suspects);
         if !self.0.is_empty() {
@@ -66,13 +71,15 @@ impl Skips {
         }
     }
 
-    /// A node that crashes in every start would otherwise never answer `quorate cluster`.
+    /// Gives the operator time to skip `place`. A node that crashes in every start would otherwise never answer
+    /// `quorate cluster`.
     async fn await_operator(&self, place: Place, dir: &Path, tick: Duration) {
-        for _ in 0..PAUSE_TICKS * LOOKS_PER_TICK {
-            if self.0.contains(&place) || skip_file::read(dir).contains(&place) {
+        for _ in 0..PAUSE_TICKS * POLLS_PER_TICK {
+            let is_skipped = self.0.contains(&place) || skip_file::read(dir).contains(&place);
+            if is_skipped {
                 return;
             }
-            sleep(tick / LOOKS_PER_TICK).await;
+            sleep(tick / POLLS_PER_TICK).await;
         }
     }
 

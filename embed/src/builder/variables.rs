@@ -26,7 +26,7 @@ const PREFIX: &str = "QUORATE_";
 /// The server's variables for an identity or a file. A node that ignored them could form a cluster of its own.
 const REFUSED: [&str; 4] = ["ID", "CLUSTER", "PEER", "CONFIG"];
 
-/// Each first variable is an error without the second.
+/// In each pair, it is an error to set the first variable without the second.
 const NEEDS: [(&str, &str); 15] = [
     ("PEERS", "ADVERTISE"),
     ("LISTEN_PEER", "ADVERTISE"),
@@ -80,7 +80,7 @@ impl Builder {
     }
 }
 
-/// The variables with [`PREFIX`], by the rest of their names.
+/// The variables whose names start with [`PREFIX`], keyed by the rest of the name.
 struct Variables {
     values: BTreeMap<String, OsString>,
     /// The names that have been looked up.
@@ -97,6 +97,7 @@ impl Variables {
     fn builder(&self) -> Result<Builder, String> {
         let dir = self.path("DATA")?;
         let mut builder = builder(dir.clone().unwrap_or_default());
+
         self.read_peers(&mut builder)?;
         self.read_timing(&mut builder)?;
         self.read_snapshots(&mut builder)?;
@@ -106,28 +107,36 @@ impl Variables {
 
         // A misspelled name explains a missing one, so it is reported first.
         self.check_unknown()?;
-        if let Some((name, needed)) = NEEDS.iter().find(|(name, needed)| self.has(name) && !self.has(needed))
-        {
-            return Err(format!("{PREFIX}{name} needs {PREFIX}{needed}"));
+        for (name, needed) in NEEDS {
+            if self.has(name) && !self.has(needed) {
+                return Err(format!("{PREFIX}{name} needs {PREFIX}{needed}"));
+            }
         }
         if dir.is_none() {
             return Err(format!("a data directory is required: set {PREFIX}DATA"));
         }
 
-        builder.archive =
-            archive.map(|settings| settings.open().map_err(|error| error.to_string())).transpose()?;
+        if let Some(settings) = archive {
+            builder.archive = Some(settings.open().map_err(|error| error.to_string())?);
+        }
         if let Some(trust) = trust {
             builder = builder.credentials(trust.load()?);
-            builder.trust = Some(trust).filter(|trust| !matches!(trust, Trust::SecretVariable));
+
+            // The running node reads files again when they change. A variable cannot change.
+            let is_from_files = !matches!(trust, Trust::SecretVariable);
+            builder.trust = is_from_files.then_some(trust);
         }
         Ok(builder)
     }
 
     fn read_peers(&self, builder: &mut Builder) -> Result<(), String> {
         let address = |text: &str| Address::parse(text).map(|_| text.to_owned());
-        let addresses = |text: &str| match Address::parse_list(&[text.to_owned()])?.is_empty() {
-            true => Err("the list is empty: give at least one HOST:PORT".to_owned()),
-            false => Ok(vec![text.to_owned()]),
+        let addresses = |text: &str| {
+            let list = vec![text.to_owned()];
+            if Address::parse_list(&list)?.is_empty() {
+                return Err("the list is empty: give at least one HOST:PORT".to_owned());
+            }
+            Ok(list)
         };
 
         builder.name = self.value("NAME", |name| Ok(name.to_owned()))?;
@@ -186,6 +195,7 @@ impl Variables {
     }
 
     fn archive(&self) -> Result<Option<archive::Settings>, String> {
+        // The value is not used here. The lookup marks the name as known and refuses an empty value.
         self.raw("ARCHIVE_KEY")?;
         let key_file = self.path("ARCHIVE_KEY_FILE")?;
         let interval = self.value("ARCHIVE_INTERVAL", settings::duration)?;
@@ -205,13 +215,15 @@ impl Variables {
         let variable = self.raw("SECRET")?.map(|_| Trust::SecretVariable);
 
         let mut given = [certificates, file, variable].into_iter().flatten();
-        match (given.next(), given.next()) {
-            (first, None) => Ok(first),
-            (_, Some(_)) => Err(format!(
+        let trust = given.next();
+        let has_another = given.next().is_some();
+        if has_another {
+            return Err(format!(
                 "set only one of {SECRET_VARIABLE}, {PREFIX}SECRET_FILE and the certificates in {PREFIX}PEER_CA, \
                  {PREFIX}PEER_CERT and {PREFIX}PEER_KEY"
-            )),
+            ));
         }
+        Ok(trust)
     }
 
     /// Refuses the variables that are probably mistakes, and logs the others that nothing has read.
@@ -219,7 +231,9 @@ impl Variables {
         let known = self.known.borrow();
         for name in self.values.keys().filter(|name| !known.contains(name.as_str())) {
             // Kubernetes sets such variables for each Service whose name starts with `quorate`.
-            if name.split('_').any(|word| word == "PORT") || name.ends_with("SERVICE_HOST") {
+            let is_from_kubernetes =
+                name.split('_').any(|word| word == "PORT") || name.ends_with("SERVICE_HOST");
+            if is_from_kubernetes {
                 continue;
             }
 
@@ -253,12 +267,13 @@ impl Variables {
 
     fn raw(&self, name: &'static str) -> Result<Option<&OsString>, String> {
         self.known.borrow_mut().insert(name);
-        match self.values.get(name) {
-            Some(value) if settings::trim(settings::unquote(&value.to_string_lossy())).is_empty() => {
-                Err(format!("{PREFIX}{name} is empty: give it a value, or unset it"))
-            }
-            value => Ok(value),
+        let Some(value) = self.values.get(name) else { return Ok(None) };
+
+        let is_empty = settings::trim(settings::unquote(&value.to_string_lossy())).is_empty();
+        if is_empty {
+            return Err(format!("{PREFIX}{name} is empty: give it a value, or unset it"));
         }
+        Ok(Some(value))
     }
 
     fn path(&self, name: &'static str) -> Result<Option<PathBuf>, String> {
@@ -298,16 +313,20 @@ impl Variables {
 fn closest(name: &str, settings: &BTreeSet<&'static str>) -> Option<&'static str> {
     let distance = |setting: &&str| strsim::osa_distance(setting, name);
     let is_near = |setting: &&str| {
-        // One slip, and another for each ten characters.
-        distance(setting) <= 1 + setting.len() / 10 || setting.split('_').next() == name.split('_').next()
+        // Allow one typo, and another for every ten characters.
+        let is_misspelled = distance(setting) <= 1 + setting.len() / 10;
+        let shares_first_word = setting.split('_').next() == name.split('_').next();
+        is_misspelled || shares_first_word
     };
     settings.iter().copied().filter(is_near).min_by_key(distance)
 }
 
 fn invalid(name: &str, value: &OsString, why: &str) -> String {
-    match settings::is_pem(value) {
-        true => format!("invalid value for {PREFIX}{name}: {why}"),
-        false => format!("invalid value '{}' for {PREFIX}{name}: {why}", value.display()),
+    // PEM text may be a private key, so the error does not repeat it.
+    if settings::is_pem(value) {
+        format!("invalid value for {PREFIX}{name}: {why}")
+    } else {
+        format!("invalid value '{}' for {PREFIX}{name}: {why}", value.display())
     }
 }
 

@@ -56,9 +56,9 @@ use crate::{
 use network::{Switch, address};
 
 /// How long a call waits for a quorum.
-const PATIENCE: Duration = Duration::from_secs(60);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(60);
 
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 type Start<S> = Box<dyn Fn(Builder, usize) -> BoxFuture<Result<Node<S>>> + Send + Sync>;
 
@@ -96,15 +96,16 @@ impl<S: Replicate> Cluster<S> {
     where
         F: Future<Output = Result<Node<S>>> + Send + 'static,
     {
-        let root = tempfile::tempdir();
-        let now = (SystemTime::now(), Instant::now());
+        let root = tempfile::tempdir()
+            .map_err(|error| Error::Start(format!("cannot create a temporary directory: {error}")))?;
+        let now = ClockSetting::new(SystemTime::now());
+
         let mut cluster = Self {
             nodes: vec![None; nodes],
             start: Box::new(move |builder, position| Box::pin(start(builder, position))),
             switch: Switch::default(),
             clocks: (0..nodes).map(|_| Arc::new(TestClock(Mutex::new(now)))).collect(),
-            root: root
-                .map_err(|error| Error::Start(format!("cannot create a temporary directory: {error}")))?,
+            root,
         };
         cluster.restart(0..nodes).await?;
         Ok(cluster)
@@ -138,20 +139,23 @@ impl<S: Replicate> Cluster<S> {
             loop {
                 for (position, node) in self.nodes.iter().enumerate() {
                     let Some(node) = node else { continue };
+
+                    // The node may lose its leadership during the wait, so check again afterwards.
                     let leads = || node.raft().leadership().borrow().role == RoleKind::Leader;
                     if leads() && node.is_ready().await && leads() {
                         return position;
                     }
                 }
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(PATIENCE, search)
+
+        timeout(QUORUM_TIMEOUT, search)
             .await
             .expect("no leader within a minute: is a majority running and connected?")
     }
 
-    /// Shuts the node at `position` down, and keeps its data. To stop it without a goodbye to its peers, as in a crash,
+    /// Shuts the node at `position` down, and keeps its data. To stop it without notifying its peers, as in a crash,
     /// [partition](Cluster::partition) it first.
     pub async fn stop(&mut self, position: usize) {
         if let Some(node) = self.nodes[position].take() {
@@ -168,13 +172,14 @@ impl<S: Replicate> Cluster<S> {
         for &position in &positions {
             self.stop(position).await;
         }
+
         let mut starts = JoinSet::new();
         for position in positions {
             let builder = self.builder(position);
             let health = builder.health();
             let mut start = (self.start)(builder, position);
             starts.spawn(async move {
-                let Ok(started) = timeout(PATIENCE, &mut start).await else {
+                let Ok(started) = timeout(QUORUM_TIMEOUT, &mut start).await else {
                     let why = health.status().await.problem.unwrap_or_default();
                     return Err(Error::Unavailable(format!(
                         "the node at position {position} did not start: {why}"
@@ -183,6 +188,7 @@ impl<S: Replicate> Cluster<S> {
                 Ok((position, started?))
             });
         }
+
         while let Some(started) = starts.join_next().await {
             let (position, node) =
                 started.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
@@ -200,6 +206,7 @@ impl<S: Replicate> Cluster<S> {
             positions.iter().all(|position| *position < count),
             "{positions:?} are not all below {count}"
         );
+
         self.switch.separate(positions);
     }
 
@@ -211,7 +218,7 @@ impl<S: Replicate> Cluster<S> {
     /// Sets the wall clock of the node at `position`. It runs on from `time`, also while the node is stopped. The
     /// node notices at once, and its peers within about a minute.
     pub fn set_clock(&self, position: usize, time: SystemTime) {
-        *self.clocks[position].0.lock().unwrap_or_else(PoisonError::into_inner) = (time, Instant::now());
+        *self.clocks[position].0.lock().unwrap_or_else(PoisonError::into_inner) = ClockSetting::new(time);
     }
 
     fn builder(&self, position: usize) -> Builder {
@@ -229,13 +236,26 @@ impl<S: Replicate> fmt::Debug for Cluster<S> {
     }
 }
 
-/// Follows the runtime's clock, which a test may pause. Holds the time to which it was last set, and when.
+/// Follows the runtime's clock, which a test may pause.
 #[derive(Debug)]
-struct TestClock(Mutex<(SystemTime, Instant)>);
+struct TestClock(Mutex<ClockSetting>);
+
+/// The time to which a clock was last set, and when.
+#[derive(Clone, Copy, Debug)]
+struct ClockSetting {
+    time: SystemTime,
+    set_at: Instant,
+}
+
+impl ClockSetting {
+    fn new(time: SystemTime) -> Self {
+        Self { time, set_at: Instant::now() }
+    }
+}
 
 impl Clock for TestClock {
     fn wall(&self) -> Duration {
-        let (time, set_at) = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let ClockSetting { time, set_at } = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         (time + set_at.elapsed()).duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
     }
 

@@ -37,9 +37,15 @@ struct State {
 
 struct OpenPort {
     handler: Handler,
-    /// The cluster and id of the port's transport.
-    member: Option<(u64, NodeId)>,
+    member: Option<Member>,
     allowed: Option<BTreeSet<NodeId>>,
+}
+
+/// The cluster and id of a port's transport.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Member {
+    cluster: u64,
+    id: NodeId,
 }
 
 impl State {
@@ -50,7 +56,8 @@ impl State {
     /// Returns the position, id and port of each member of `cluster`.
     fn members(&self, cluster: u64) -> impl Iterator<Item = (usize, NodeId, &OpenPort)> {
         self.ports.iter().filter_map(move |(position, port)| {
-            port.member.filter(|(own, _)| *own == cluster).map(|(_, id)| (*position, id, port))
+            let member = port.member?;
+            (member.cluster == cluster).then_some((*position, member.id, port))
         })
     }
 
@@ -58,9 +65,13 @@ impl State {
     fn cut_links(&self) {
         for (cluster, network) in &self.clusters {
             network.heal();
-            for (a, one, _) in self.members(*cluster) {
-                let beyond = self.members(*cluster).filter(|(b, ..)| !self.are_linked(a, *b));
-                beyond.for_each(|(_, other, _)| network.cut(one, other));
+
+            for (from_position, from, _) in self.members(*cluster) {
+                for (to_position, to, _) in self.members(*cluster) {
+                    if !self.are_linked(from_position, to_position) {
+                        network.cut(from, to);
+                    }
+                }
             }
         }
     }
@@ -106,15 +117,20 @@ impl Network for Port {
             |position| address(position) == to.to_string() && state.are_linked(self.position, position);
         let port = state.ports.iter().find(|(position, _)| is_reached(**position));
         let handler = port.map(|(_, port)| port.handler.clone());
-        Box::pin(async move { Ok(handler.ok_or("no connection")?(request).await) })
+
+        Box::pin(async move {
+            let handler = handler.ok_or("no connection")?;
+            Ok(handler(request).await)
+        })
     }
 
     fn transport(&self, cluster: u64, id: NodeId) -> Arc<dyn PeerControl> {
         let mut state = self.switch.lock();
         if let Some(port) = state.ports.get_mut(&self.position) {
-            port.member = Some((cluster, id));
+            port.member = Some(Member { cluster, id });
             port.allowed = None;
         }
+
         let inner = state.clusters.entry(cluster).or_default().transport(id);
         state.cut_links();
         Arc::new(Endpoint { inner, port: self.clone(), cluster, id })
@@ -150,11 +166,15 @@ impl PeerControl for Endpoint {
 
     fn links(&self) -> Vec<(NodeId, Link)> {
         let state = self.port.switch.lock();
-        let link = |position, peer: &OpenPort| match &peer.allowed {
-            _ if !state.are_linked(self.port.position, position) => Link::Down,
-            Some(allowed) if !allowed.contains(&self.id) => Link::Refused,
-            _ => Link::Up,
+        let link = |position, peer: &OpenPort| {
+            if !state.are_linked(self.port.position, position) {
+                return Link::Down;
+            }
+
+            let is_allowed = peer.allowed.as_ref().is_none_or(|allowed| allowed.contains(&self.id));
+            if is_allowed { Link::Up } else { Link::Refused }
         };
+
         let peers = state.members(self.cluster).filter(|(_, id, _)| *id != self.id);
         peers.map(|(position, id, peer)| (id, link(position, peer))).collect()
     }
@@ -178,9 +198,14 @@ impl Transport for Endpoint {
     }
 
     fn shutdown(&self) -> BoxFuture<()> {
-        if let Some(port) = self.port.switch.lock().ports.get_mut(&self.port.position) {
-            port.member.take_if(|member| *member == (self.cluster, self.id));
+        // The port may already have a newer transport.
+        let own = Member { cluster: self.cluster, id: self.id };
+        if let Some(port) = self.port.switch.lock().ports.get_mut(&self.port.position)
+            && port.member == Some(own)
+        {
+            port.member = None;
         }
+
         self.inner.shutdown()
     }
 }
