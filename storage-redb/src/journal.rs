@@ -1,4 +1,4 @@
-//! The journal: a write-ahead log for append-only commits, which are later checkpointed into the database in
+//! The journal: a write-ahead log for append-only commits, which are later flushed into the database in
 //! bulk.
 //!
 //! redb is a copy-on-write B-tree, and each of its commits writes about six pages scattered over the file. A
@@ -56,10 +56,10 @@ const HINT: u8 = 2;
 const SECTOR: u64 = 512;
 
 /// Larger commits bypass the journal. Saving six pages matters little when their data would be written twice,
-/// and they would fill the journal every few commits, making other writes wait for the checkpoint.
+/// and they would fill the journal every few commits, making other writes wait for the journal flush.
 const LARGE: usize = 96 << 10;
 
-/// The journal's write position, and the changes that are not yet checkpointed.
+/// The journal's write position, and the changes that are not yet flushed.
 #[derive(Debug)]
 pub(crate) struct Journal {
     /// The capacity in bytes; 0 if the journal is disabled.
@@ -69,7 +69,7 @@ pub(crate) struct Journal {
     tail: Tail,
 }
 
-/// An in-memory copy of the changes that are not yet checkpointed, shared with readers.
+/// An in-memory copy of the changes that are not yet flushed, shared with readers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tail(Arc<RwLock<Additions>>);
 
@@ -88,7 +88,7 @@ impl Tail {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hold this across a checkpoint's commit and the clearing of the tail, so that readers see both or
+    /// Hold this across a journal flush's commit and the clearing of the tail, so that readers see both or
     /// neither.
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, Additions> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
@@ -98,7 +98,7 @@ impl Tail {
 impl Journal {
     /// Returns an empty journal that uses most of `len` bytes, depending on the node.
     ///
-    /// Replicas write the same entries. With equal capacities they would all checkpoint at the same commit, and no
+    /// Replicas write the same entries. With equal capacities they would all flush at the same commit, and no
     /// majority could acknowledge it sooner.
     pub(crate) fn new(len: u32, node: NodeId) -> Self {
         let unused = u64::from(len / 32).saturating_mul(node.0.saturating_sub(1) % 8);
@@ -109,7 +109,7 @@ impl Journal {
         &self.tail
     }
 
-    /// Restarts at the beginning after a checkpoint.
+    /// Restarts at the beginning after a journal flush.
     pub(crate) const fn reset(&mut self) {
         self.at = 0;
     }
@@ -151,7 +151,7 @@ impl RedbStore {
     }
 
     /// Moves the journal's contents into the database.
-    pub(crate) fn checkpoint(&mut self) -> Result<(), Error> {
+    pub(crate) fn flush_journal(&mut self) -> Result<(), Error> {
         if self.journal.tail.read().is_empty() {
             return Ok(());
         }
@@ -224,7 +224,7 @@ fn encode(at: u64, number: u64, writes: &[Write], hints: &BTreeMap<GroupId, Inde
 }
 
 /// Replays the journal after an unclean shutdown. This advances `groups` and `commit` from the database's
-/// state to the state at shutdown, and returns the changes that must be checkpointed.
+/// state to the state at shutdown, and returns the changes that must be flushed.
 pub(crate) fn replay(
     medium: &dyn StorageBackend,
     len: u32,
@@ -345,8 +345,8 @@ fn damaged(name: &str, group: GroupId, what: &str) -> Error {
     Box::new(Damage { file: name.to_owned(), group: Some(group), index: None, what }).into()
 }
 
-/// Checkpoints the changes found by [`replay`] into the database, as commit `number`.
-pub(crate) fn checkpoint_replayed(
+/// Flushes the changes found by [`replay`] into the database, as commit `number`.
+pub(crate) fn flush_replayed(
     db: &Database,
     name: &str,
     number: u64,

@@ -6,7 +6,7 @@
 //! recovered or written together share one transaction (`docs/decisions/0013-group-lifecycle.md`).
 //! [`RedbStore::create`] bootstraps a directory once; [`RedbStore::open`] opens it from then on.
 //!
-//! Small appends go to a write-ahead log, called the *journal*, and are later checkpointed in bulk into
+//! Small appends go to a write-ahead log, called the *journal*, and are later flushed in bulk into
 //! redb's copy-on-write B-tree. A *watermark* outside the database records the newest acknowledged commit.
 //!
 //! # Guarantees

@@ -39,7 +39,7 @@ pub struct Options {
     /// The size of the journal (write-ahead log) in bytes, rounded up to a multiple of 4 KiB; 0 disables it.
     /// Default 1 MiB.
     ///
-    /// Append-only commits become durable in the journal first, and are checkpointed into the database when
+    /// Append-only commits become durable in the journal first, and are flushed into the database when
     /// it is full. The size is fixed when the store is created. The journal is not used with
     /// [`Options::two_phase`].
     #[doc(alias = "wal_bytes")]

@@ -36,8 +36,8 @@ impl LogReader for RedbReader {
     fn load(&self, group: GroupId, load: &Load) -> Result<Loaded, Error> {
         // This lock is shared with the writer. Only reclaiming space and closing take it exclusively.
         let db = self.db.read();
-        // Read the journal and start the transaction under one lock, because a checkpoint moves entries from
-        // one to the other.
+        // Read the journal and start the transaction under one lock, because a journal flush moves entries
+        // from one to the other.
         let (txn, added) = {
             let tail = self.tail.read();
             let wanted = |run: &&Run| run.last() >= load.first && run.first() <= load.last;

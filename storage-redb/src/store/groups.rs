@@ -69,7 +69,7 @@ impl RedbStore {
         groups: &[GroupId],
         repair: bool,
     ) -> Result<Vec<Recovered>, Error> {
-        self.checkpoint()?;
+        self.flush_journal()?;
         let mut found =
             groups.iter().map(|group| self.read_group(*group, repair)).collect::<Result<Vec<_>, _>>()?;
         if found.is_empty() {

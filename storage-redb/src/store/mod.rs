@@ -224,10 +224,10 @@ impl RedbStore {
     /// # Errors
     /// If the file could not be closed cleanly.
     pub fn close(mut self) -> Result<(), Error> {
-        // Checkpoint, so that the next open has no journal to replay. A poisoned store leaves that to the
+        // Flush the journal, so that the next open has none to replay. A poisoned store leaves that to the
         // next open. redb still closes cleanly then, unless the error was its own, which does not affect
         // committed data.
-        let drained = if self.poison.check().is_ok() { self.checkpoint() } else { Ok(()) };
+        let drained = if self.poison.check().is_ok() { self.flush_journal() } else { Ok(()) };
         let Self { db, file, lock, .. } = self;
         let result = db
             .take()
@@ -389,7 +389,7 @@ impl RedbStore {
         })
     }
 
-    /// Commits one durable database transaction, which also checkpoints the journal, and then writes the
+    /// Commits one durable database transaction, which also flushes the journal, and then writes the
     /// watermark.
     ///
     /// In this order, the watermark never claims more than the database holds. Both precede the

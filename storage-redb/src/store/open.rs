@@ -38,7 +38,7 @@ use crate::{
 ///
 /// A crash while syncing commit *n* can leave that commit on disk without the watermark of *n* − 1, which
 /// shares the sync. Only the watermark of *n* − 2 is certain. If *n* was in the journal, the next open
-/// checkpoints it as commit *n* + 1, and can crash again before writing a watermark.
+/// flushes it as commit *n* + 1, and can crash again before writing a watermark.
 const MAX_LEAD: u64 = 3;
 
 pub(crate) fn create_in(
@@ -243,7 +243,7 @@ pub(crate) fn open_on(
     })
 }
 
-/// Deletes incomplete snapshots, because opening needs space for the journal's checkpoint and a new
+/// Deletes incomplete snapshots, because opening needs space for the journal flush and a new
 /// incarnation. Resumable transfers are deleted only if the disk is nearly full.
 pub(crate) fn make_room(directory: &dyn Directory, owner: Owner) -> Result<(), Error> {
     let names = directory.list().map_err(|source| Error::Io { doing: "looking for snapshots", source })?;
@@ -296,7 +296,7 @@ pub(crate) fn check(
     check_watermark(name, &watermark, commit, &groups, &removed)?;
     if !added.is_empty() {
         commit = commit.saturating_add(1);
-        journal::checkpoint_replayed(&db, name, commit, &groups, &added)?;
+        journal::flush_replayed(&db, name, commit, &groups, &added)?;
         newest = added.into_keys().collect();
     }
     if watermark.commit < commit {
