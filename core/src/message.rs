@@ -345,7 +345,7 @@ fn check_log_id(id: LogId, max_term: Term) -> Result<(), Malformed> {
 }
 
 /// Checks that `entries` could follow `prev` in the log of the leader of `leader_term`.
-#[inline]
+#[inline(always)]
 fn check_entries(prev: LogId, entries: &Few<Run>, leader_term: Term) -> Result<(), Malformed> {
     let mut last = prev;
     for run in entries {

@@ -354,58 +354,35 @@ impl Raft {
             return Err(Rejected::Stopped);
         }
 
-        let result = self.dispatch(input);
-        // All changes that one step makes to the durable state form one atomic write (contract rule 6).
-        self.outbox.flush();
-        result
-    }
-
-    /// Passes an input to its handler.
-    ///
-    /// Ticks, messages and requests are rejected while the action queue is full (contract rule 4). `receive`
-    /// and `propose` check that themselves.
-    #[inline(always)]
-    fn dispatch(&mut self, input: Input) -> Result<(), Rejected> {
-        match input {
-            Input::Tick => {
-                self.check_action_queue()?;
-                self.tick();
-                Ok(())
-            }
+        // Ticks, messages and requests are rejected while the action queue is full (contract rule 4). `receive`
+        // and `propose` check that themselves. The match is not a function of its own, which would copy `input`.
+        let result = match input {
+            Input::Tick => self.check_action_queue().map(|()| self.tick()),
             Input::Receive { from, message } if self.asleep => self.receive_asleep(from, message),
             Input::Receive { from, message } => self.receive(from, message),
 
             // Requests from the caller.
             Input::Propose(proposal) => self.propose(proposal),
             Input::Read { token, kind: ReadKind::AtLeast(index) } => {
-                self.check_action_queue()?;
-                self.read_at_least(token, index)
+                self.check_action_queue().and_then(|()| self.read_at_least(token, index))
             }
-            Input::Read { token, kind } => {
-                self.check_action_queue()?;
-                self.read(token, kind)
-            }
+            Input::Read { token, kind } => self.check_action_queue().and_then(|()| self.read(token, kind)),
             Input::CancelRead { token } => {
                 self.applying.cancel_read(token, &mut self.outbox);
                 Ok(())
             }
             Input::ChangeMembership { token, change } => {
-                self.check_action_queue()?;
-                self.change_membership(token, &change)
+                self.check_action_queue().and_then(|()| self.change_membership(token, &change))
             }
             Input::TransferLeadership { token, to } => {
-                self.check_action_queue()?;
-                self.transfer(token, to)
+                self.check_action_queue().and_then(|()| self.transfer(token, to))
             }
             Input::AbortTransfer => {
                 self.abort_transfer();
                 Ok(())
             }
             Input::StepDown => self.step_down(),
-            Input::Campaign => {
-                self.check_action_queue()?;
-                self.campaign()
-            }
+            Input::Campaign => self.check_action_queue().and_then(|()| self.campaign()),
             Input::ForgetLeader => self.forget_leader(),
             Input::Compact { snapshot, keep } => self.compact(snapshot, keep),
 
@@ -428,7 +405,11 @@ impl Raft {
                 self.stop();
                 Ok(())
             }
-        }
+        };
+
+        // All changes that one step makes to the durable state form one atomic write (contract rule 6).
+        self.outbox.flush();
+        result
     }
 
     /// Handles a clock that went backwards: the node's time stands still until the clock catches up.

@@ -25,11 +25,27 @@ impl Raft {
             return Err(Rejected::Unexpected { from });
         }
         self.check_unpersisted_bytes(&message)?;
-        self.check_sender_is_member(from, &message)?;
 
         let term = message.term;
+        let sender_role = message.body.sender_role();
+
+        // Requests from leaders and candidates are handled whoever sends them, because this node's membership
+        // may be out of date and it must still be able to vote and follow (dissertation 4.1; contract rule 9).
+        let members_only = match sender_role {
+            // Replies and ReadIndex requests count only from members, so a removed node cannot depose the
+            // leader with the term that they carry.
+            SenderRole::PreVoter | SenderRole::Responder | SenderRole::Requester => true,
+            // TimeoutNow starts an election, so it must come from a member or from the current leader, which
+            // may have just been removed.
+            SenderRole::Leader => matches!(message.body, Body::TimeoutNow) && self.leader() != Some(from),
+            SenderRole::PreCandidate | SenderRole::Candidate => false,
+        };
+        if members_only && !self.memberships.current().contains(from) && !self.still_leads(from, term) {
+            return Err(Rejected::NotMember { from });
+        }
+
         if term != self.hard_state.term {
-            let disposition = self.on_other_term(from, term, &message.body)?;
+            let disposition = self.on_other_term(from, term, sender_role, &message.body)?;
             if disposition == Disposition::Drop {
                 return Ok(());
             }
@@ -74,28 +90,6 @@ impl Raft {
         }
     }
 
-    /// Rejects a message from a non-member, unless it is of a kind that any node may send (contract rule 9).
-    #[inline(always)]
-    fn check_sender_is_member(&self, from: NodeId, message: &Message) -> Result<(), Rejected> {
-        // Requests from leaders and candidates are handled whoever sends them, because this node's membership
-        // may be out of date and it must still be able to vote and follow (dissertation 4.1).
-        let members_only = match message.body.sender_role() {
-            // Replies and ReadIndex requests count only from members, so a removed node cannot depose the
-            // leader with the term that they carry.
-            SenderRole::PreVoter | SenderRole::Responder | SenderRole::Requester => true,
-            // TimeoutNow starts an election, so it must come from a member or from the current leader, which
-            // may have just been removed.
-            SenderRole::Leader => matches!(message.body, Body::TimeoutNow) && self.leader() != Some(from),
-            SenderRole::PreCandidate | SenderRole::Candidate => false,
-        };
-        if !members_only {
-            return Ok(());
-        }
-
-        let is_known = self.memberships.current().contains(from) || self.still_leads(from, message.term);
-        if is_known { Ok(()) } else { Err(Rejected::NotMember { from }) }
-    }
-
     /// Returns whether this leader still replicates to `from`. A removed node remains a peer until its
     /// removal is committed, so that it learns of it, but it can no longer depose the leader with a higher
     /// term.
@@ -108,9 +102,13 @@ impl Raft {
 
     /// Handles a message from another term: adopts a higher term, and may reply to a lower one (paper §5.1).
     #[cold]
-    fn on_other_term(&mut self, from: NodeId, term: Term, body: &Body) -> Result<Disposition, Rejected> {
-        let sender_role = body.sender_role();
-
+    fn on_other_term(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        sender_role: SenderRole,
+        body: &Body,
+    ) -> Result<Disposition, Rejected> {
         // Pre-votes concern a term that has not started (dissertation 9.6). Their handlers compare the terms.
         if matches!(sender_role, SenderRole::PreCandidate | SenderRole::PreVoter) {
             return Ok(Disposition::Handle);

@@ -228,8 +228,7 @@ impl NodeRules {
     // ---- peers ----
 
     #[inline(always)]
-    fn receive(&mut self, core: &mut impl Core, now: Instant, packet: Packet) {
-        let Packet { from, link, payload } = packet;
+    fn receive(&mut self, core: &mut impl Core, now: Instant, Packet { from, link, payload }: Packet) {
 
         // Only a run that has been admitted may reach the core. Any other may have lost state (decision 34).
         let is_linked = self.links.to(from) == Some(link);
@@ -468,8 +467,7 @@ impl NodeRules {
     // ---- jobs ----
 
     #[inline(always)]
-    fn finished(&mut self, core: &mut impl Core, now: Instant, finished: Finished) {
-        let Finished { run, result } = finished;
+    fn finished(&mut self, core: &mut impl Core, now: Instant, Finished { run, result }: Finished) {
 
         // A job may outlive the driver that issued it.
         if run != self.run {
