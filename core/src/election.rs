@@ -14,7 +14,7 @@ use crate::{
     read::{ForwardedReads, LeaderReads},
 };
 
-/// The votes received so far. Only each voter's first reply counts.
+/// The votes received so far. Only each voter's first reply counts, so a duplicate is not counted twice.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[cfg_attr(feature = "replay", derive(serde::Deserialize))]
@@ -36,8 +36,8 @@ impl Raft {
     /// Campaigns now, at the caller's request.
     ///
     /// # Errors
-    /// If this node is not a voter, or a leader's lease may depend on it. No request can override that
-    /// promise.
+    /// If this node [may not lead](Raft::may_lead), or a leader's lease may depend on it. No request can
+    /// override that promise.
     pub(crate) fn campaign(&mut self) -> Result<(), Rejected> {
         if matches!(self.role, Role::Leader(_)) {
             return Ok(());
@@ -83,18 +83,19 @@ impl Raft {
 
     /// Starts an election, or a pre-vote, if this node is eligible.
     pub(crate) fn on_election_timeout(&mut self) {
+        // Terms end at `Term::LIMIT`, so the last one allows no further election.
         let has_next_term = self.hard_state.term.next().is_some();
         if !self.may_lead() || !has_next_term {
             // This node cannot campaign, but it still forgets the silent leader, so that waiting requests
-            // find out.
+            // find out. That leader may only be asleep, so try to wake it.
             self.become_follower(self.hard_state.term, None);
             self.wake_leader();
             return;
         }
 
         if !self.outbox.is_hard_state_durable() {
-            // The previous term is not durable yet. A new one would only queue another write, and its vote
-            // requests could not be sent.
+            // The current term or vote is not durable yet. A new term would only queue another write, and its
+            // vote requests could not be sent.
             self.postpone_election();
             return;
         }
@@ -223,7 +224,8 @@ impl Raft {
     /// Differs from the paper: vote requests and replies carry the sender's last committed entry. A receiver
     /// that has the same entry can commit it too.
     pub(crate) fn learn_commit(&mut self, from: NodeId, commit: LogId) {
-        // A leader commits only by the commit rule, and only a member's word counts.
+        // A leader commits only by the commit rule. Any node may ask for a vote, but what it reports counts
+        // only if it is a member, as with replies (contract rule 9).
         let is_leader = matches!(self.role, Role::Leader(_));
         if is_leader || !self.memberships.current().contains(from) {
             return;
@@ -254,6 +256,8 @@ impl Raft {
         let granted = is_new_term && !self.hears_leader_for_votes() && self.is_up_to_date(last);
 
         self.send(from, Body::PreVoteReply { id, granted });
+
+        // If this is a leader whose followers are falling asleep, the request may have woken them.
         self.stay_awake(from);
     }
 
@@ -308,6 +312,7 @@ impl Raft {
 
         match quorum::vote_outcome(self.memberships.current(), |id| candidate.votes.of(id)) {
             VoteOutcome::Won => self.become_candidate(false),
+            // No quorum can grant it any more, so wait as a follower.
             VoteOutcome::Lost => self.become_follower(self.hard_state.term, None),
             VoteOutcome::Pending => {}
         }
@@ -390,9 +395,9 @@ impl Raft {
             self.enter_term(term, None);
         }
 
-        // Differs from the paper, which does not say whether a higher term resets the election timer. Here
-        // only hearing from a leader or granting a vote does (§5.2). Otherwise a node that campaigns
-        // repeatedly but cannot win would keep the nodes that can win from ever campaigning.
+        // Unless a leader has been heard, a running election timer is not extended (Figure 2). Otherwise a node
+        // that campaigns repeatedly but cannot win would keep the nodes that can win from ever campaigning. The
+        // timer may be shortened, because that of a sleeping follower never expires.
         let timeout = self.random_timeout().saturating_add(self.timing.patience);
         let restarted = self.now.plus(timeout);
         let deadline = match self.election_deadline() {
@@ -573,7 +578,7 @@ impl Raft {
         self.wake();
 
         // After a restart, a state machine that flushes rarely may be behind the commit index known from the
-        // snapshot. In an idle group, nothing else would trigger applying those entries.
+        // snapshot. Apply those entries now, rather than at the next tick.
         self.advance_apply();
         Ok(())
     }

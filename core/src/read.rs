@@ -154,6 +154,7 @@ impl Raft {
             }
         }
 
+        // A sleeping node runs no timers, so it could not repeat a lost request or round.
         if self.asleep {
             self.wake();
         }
@@ -179,7 +180,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Returns the number of reads that wait for confirmation, or for their read index to be applied.
+    /// Returns the number of reads that wait for confirmation, or for their index to be handed to apply.
     pub(crate) fn pending_reads(&self) -> usize {
         let unconfirmed = match &self.role {
             Role::Leader(leader) => leader.reads.len(),
@@ -245,6 +246,7 @@ impl Raft {
 
     /// Handles a follower's ReadIndex request.
     pub(crate) fn on_read_index(&mut self, from: NodeId, id: RequestId) {
+        // Refuse explicitly, so that the follower fails its reads instead of retrying.
         if !matches!(self.role, Role::Leader(_)) {
             self.send(from, Body::ReadIndexReply { id, index: None });
             return;
@@ -261,6 +263,8 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
+
+        // A read is work, so it restarts the idle period before quiescence.
         leader.idle.since = self.now;
         self.outbox.set_idle(false);
 

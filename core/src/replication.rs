@@ -17,7 +17,8 @@ impl Raft {
     /// Appends commands to the log and schedules their replication. They become durable and committed later.
     ///
     /// # Errors
-    /// If this node is not the leader or a limit would be exceeded. Nothing changes then.
+    /// If this node is not the leader or is handing over, the term differs, the batch is empty, or a limit would
+    /// be exceeded. Nothing changes then.
     pub(crate) fn propose(&mut self, proposal: Proposal) -> Result<(), Rejected> {
         self.check_action_queue()?;
         self.refuse_while_transferring()?;
@@ -50,6 +51,7 @@ impl Raft {
             return Err(Rejected::Overloaded { what: Resource::UnpersistedBytes, bound: bound as u64 });
         }
 
+        // Peers reject an index at or above the limit as malformed.
         let first = self.log.last().index.next();
         let tokens = proposal.tokens();
         if first.plus(tokens.count) >= Index::LIMIT {
@@ -65,6 +67,8 @@ impl Raft {
 
         self.applying.propose(first, tokens);
         self.append(run);
+
+        // A sleeping leader needs its heartbeats again, to detect lost appends.
         if self.asleep {
             self.wake();
         }
@@ -339,7 +343,7 @@ impl Raft {
                 peer.on_unreachable();
                 self.outbox.event(Event::Peer { id, mode: Mode::Probe });
 
-                // A sleeping leader probes when it wakes.
+                // A sleeping leader probes later, when the peer answers a heartbeat or there are new entries.
                 if !was_asleep {
                     self.replicate_to_id(id);
                 }
@@ -387,7 +391,7 @@ impl Raft {
 
         if !quiesce {
             leader.quiescing = 0;
-            // Only an ordinary round can support a lease: a follower that sleeps does not withhold its vote.
+            // Only an ordinary round can support a lease: a follower that sleeps drops leader stickiness.
             self.note_round();
         } else if leader.quiescing == 0 {
             // A reply to any of the consecutive quiescing rounds counts, so remember the first.
@@ -589,12 +593,15 @@ impl Raft {
             return Ok(());
         }
 
-        // For the same reason, none of the new entries can differ from a committed one.
+        // For the same reason, none of the new entries can differ from a committed one. Only an append that
+        // starts below the base can cover it.
         let different = self.first_different(&entries);
         let contradicts_base = is_prev_compacted && self.contradicts_base(&entries);
         if contradicts_base || different.is_some_and(|index| index <= self.commit) {
             return Err(Rejected::Unexpected { from });
         }
+
+        // This comes after the checks, because a rejected append must change nothing (contract rule 9).
         self.follow(from)?;
 
         // This append shows that the logs match up to here. Any later entries may be another leader's.
@@ -737,7 +744,8 @@ impl Raft {
 
     // ---- both ----
 
-    /// Hands committed, durable entries to the state machine.
+    /// Hands committed, durable entries to the state machine. If it applied an entry that is not durable here, a
+    /// restart could find it ahead of the log (contract rule 12).
     #[inline]
     pub(crate) fn advance_apply(&mut self) {
         // This runs after every completed write and apply, and there is rarely anything to hand out.
@@ -793,7 +801,7 @@ impl Raft {
     }
 
     fn on_loaded_to_send(&mut self, id: LoadId, entries: &Few<Run>) -> Result<(), Rejected> {
-        // Nobody waits for the load if this node has stepped down, or the peer has changed its mode.
+        // Nobody waits for the load if this node has stepped down, or the peer was removed or reset.
         let Role::Leader(leader) = &mut self.role else {
             return Err(Rejected::StaleLoad);
         };
