@@ -345,6 +345,7 @@ impl Outbox {
     }
 
     /// Sets whether the node is idle. While it is, the action queue frees its buffer whenever it is drained.
+    /// This concerns memory only, and is not quiescence.
     pub(crate) const fn set_idle(&mut self, idle: bool) {
         self.actions.set_idle(idle);
     }

@@ -229,7 +229,6 @@ impl NodeRules {
 
     #[inline(always)]
     fn receive(&mut self, core: &mut impl Core, now: Instant, Packet { from, link, payload }: Packet) {
-
         // Only a run that has been admitted may reach the core. Any other may have lost state (decision 34).
         let is_linked = self.links.to(from) == Some(link);
         match payload {
@@ -468,7 +467,6 @@ impl NodeRules {
 
     #[inline(always)]
     fn finished(&mut self, core: &mut impl Core, now: Instant, Finished { run, result }: Finished) {
-
         // A job may outlive the driver that issued it.
         if run != self.run {
             return;

@@ -9,7 +9,7 @@
 //! core's full state, or at startup with what the core is built from, so a replay can start at any segment.
 //! `quorate_core::recording` defines the format.
 //!
-//! The driver encodes inputs into a memory buffer, which a dedicated thread writes several times per second.
+//! The driver encodes inputs into a memory buffer, which a dedicated thread writes out every few milliseconds.
 //! The node never waits. If the disk is too slow, a range of inputs is dropped and the next segment says so.
 //! If writing fails, recording ends, the log and [`Node::recording`](crate::Node::recording) report it, and
 //! the node continues. Nothing is synced: a killed process loses the last few milliseconds, and a power loss

@@ -19,7 +19,7 @@ const MAX_WAITING: usize = 16 << 20;
 /// A buffer that grows beyond this releases its memory.
 const MAX_SPARE_BYTES: usize = 4 << 20;
 
-/// How long the writer sleeps after being woken, so that it writes only a few times per second under any
+/// How long the writer sleeps after being woken, so that it writes in batches under any
 /// load.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 
