@@ -39,7 +39,9 @@ use crate::{
 /// // A single-node cluster whose writes are durable immediately.
 /// let fresh = Recovered::fresh(Incarnation(1), Membership::of_voters([NodeId(1)]));
 /// let mut raft = Raft::new(Config::new(NodeId(1)), fresh, Instant(0))?;
-/// let (mut applied, mut now) = (0, Instant(0));
+/// let mut applied = 0;
+/// let mut now = Instant(0);
+///
 /// for input in [Input::Tick, Input::Propose(Proposal::one(Token(7), b"hello"))] {
 ///     raft.step(now, input)?;
 ///     while let Some(action) = raft.poll() {

@@ -105,8 +105,8 @@
 //!
 //! # Limits
 //!
-//! A service's state is held in memory. The peer port is UDP. A cluster of two cannot replace a node, because the other
-//! one is no quorum.
+//! The state of an `App` or a `Service` must fit in memory. The peer port is UDP. A cluster of two cannot replace a node,
+//! because the other one is no quorum.
 //!
 //! # Advanced
 //!

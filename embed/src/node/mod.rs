@@ -406,8 +406,8 @@ impl<S: Replicate> Node<S> {
     /// started with this address stays a learner until it is [promoted](Node::promote).
     ///
     /// # Errors
-    /// If the address is invalid or in use, or the cluster already has a learner, and otherwise as
-    /// [`Node::propose`].
+    /// If the address is invalid or in use, or the cluster already has
+    /// [`max_learners`](crate::Builder::max_learners), and otherwise as [`Node::propose`].
     pub async fn add_learner(&self, address: &str) -> Result<NodeId> {
         self.any().add_learner(address).await
     }

@@ -276,8 +276,8 @@ pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {
     }
 
     /// Returns whether `command` adds no data, as one that deletes does. While a voter's disk is nearly full, only such
-    /// commands are proposed, and all others fail with [`Error::NoSpace`](crate::Error::NoSpace). Reads and timers go on.
-    /// The default is `false`.
+    /// commands of up to 64 KiB are proposed, and all others fail with [`Error::NoSpace`](crate::Error::NoSpace). Reads and
+    /// timers go on. The default is `false`.
     fn frees_space(command: &Self::Command) -> bool {
         let _ = command;
         false

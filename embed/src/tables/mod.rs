@@ -86,6 +86,7 @@
 //!
 //! While a voter's disk is full, a command may write as many bytes as it removes and overwrites, if it removes a row.
 //! Otherwise it may write half as many as it overwrites. So deletes go on, also those that update a counter.
+//! The command itself can have up to 64 KiB.
 //!
 //! # Types
 //!
