@@ -353,7 +353,7 @@ pub(crate) fn flush_replayed(
     groups: &BTreeMap<GroupId, Group>,
     added: &Additions,
 ) -> Result<(), Error> {
-    let failed = |error: redb::Error| from_redb(name, "checkpointing the journal", error);
+    let failed = |error: redb::Error| from_redb(name, "flushing the journal", error);
     let mut txn = db.begin_write().map_err(|error| failed(error.into()))?;
     txn.set_durability(Durability::Immediate).map_err(|error| failed(error.into()))?;
     {
