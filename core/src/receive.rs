@@ -29,7 +29,7 @@ impl Raft {
         let term = message.term;
         let sender_role = message.body.sender_role();
 
-        // Requests from leaders and candidates are handled whoever sends them, because this node's membership
+        // Requests from leaders and candidates are accepted from any node, because this node's membership
         // may be out of date and it must still be able to vote and follow (dissertation 4.1; contract rule 9).
         let members_only = match sender_role {
             // Replies and ReadIndex requests count only from members, so a removed node cannot depose the

@@ -817,7 +817,7 @@ impl Raft {
         // The log may have been compacted since the request. Drop any entries that it no longer covers.
         let entries: Few<Run> = entries.iter().filter_map(|run| run_after(run, base.next())).collect();
 
-        // If compaction overtook the peer or the load, the store is not at fault. Decide anew what to send.
+        // If compaction overtook the peer or the load, the store is not at fault. Restart replication.
         let needs_snapshot = next <= base;
         let was_compacted = entries.is_empty() && requested <= base;
         if needs_snapshot || was_compacted {

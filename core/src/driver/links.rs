@@ -481,7 +481,7 @@ impl Link {
             return Some(Due::Greeting { needs_reply: true });
         }
 
-        // A member that lacks our run position could not expose an older copy, so it is told until it has answered.
+        // A member needs our run position to detect an older copy, so resend it until the member replies.
         let our_position = stored.position().unwrap_or_default().checkpoint;
         let lacks_position = is_up && self.is_member && self.known_position < our_position;
         if !lacks_position {

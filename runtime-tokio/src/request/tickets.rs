@@ -171,7 +171,7 @@ impl Appended {
     /// # Errors
     /// If the ticket is for another term, or its command may have been appended already.
     pub(crate) fn admit(&mut self, from: NodeId, ticket: Ticket, term: Term) -> Result<(), Refusal> {
-        // The sender proposes the command anew once it has applied an entry of a later term than the ticket's.
+        // The sender proposes the command again once it has applied an entry of a later term than the ticket's.
         if ticket.term != term {
             return Err(Refusal::NotLeader(None));
         }
