@@ -119,16 +119,33 @@ async fn leader_repairs_the_snapshot_that_a_follower_needs() {
         cluster.nodes[quorum..].iter_mut().for_each(Node::kill);
         cluster.wait_for_leader().await;
         put(&cluster.nodes[0], 0..50).await;
+
+        // The compaction is durable once a later write is.
+        for node in &cluster.nodes[..affected] {
+            node.logged(&["snapshot taken"]).await;
+        }
+        put(&cluster.nodes[0], 50..51).await;
+
+        // A leader's send queue can still hold the compacted entries, and would deliver them to a follower that
+        // returns soon. A restart empties it.
+        for node in &mut cluster.nodes[..affected] {
+            node.kill();
+            node.start();
+        }
+        cluster.wait_for_leader().await;
         for node in &cluster.nodes[..affected] {
             damage_snapshot(node).await;
         }
+
         // Only nodes with a damaged snapshot can lead now, and they need the lagging nodes for a quorum.
         cluster.nodes[affected..quorum].iter_mut().for_each(Node::kill);
         cluster.nodes[quorum..].iter_mut().for_each(Node::start);
         for node in &cluster.nodes[quorum..] {
-            until("the follower catches up", LIMIT, async || count(node).await == Some(50)).await;
+            until("the follower catches up", LIMIT, async || count(node).await == Some(51)).await;
+            node.logged(&["snapshot installed"]).await;
         }
-        put(&cluster.nodes[0], 50..51).await;
+        put(&cluster.nodes[0], 51..52).await;
+
         cluster.nodes[affected..quorum].iter_mut().for_each(Node::start);
         cluster.wait_for_leader().await;
         let repaired =
