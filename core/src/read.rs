@@ -407,6 +407,7 @@ impl Raft {
         let Some(leader) = follower.leader else { return };
         let Some(asked) = &mut follower.reads.asked else { return };
 
+        // Safety does not need a new id. It lets a trace show which attempt a reply answers.
         let id = self.request_ids.next();
         asked.latest = id;
         asked.again = self.now.plus(self.timing.heartbeat);

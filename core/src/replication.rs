@@ -628,8 +628,7 @@ impl Raft {
         self.commit_up_to(commit.min(verified));
 
         // The outbox holds the acknowledgement back until the entries are durable.
-        let up_to = verified.min(self.log.last().index);
-        self.outbox.acknowledge(from, self.hard_state.term, up_to, &self.log);
+        self.outbox.acknowledge(from, self.hard_state.term, verified, &self.log);
         Ok(())
     }
 
