@@ -11,7 +11,7 @@ use crate::{
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
 #[non_exhaustive]
 pub enum Stack {
-    /// Models of the driver and the store. Fast, and a failure can be shrunk and drawn.
+    /// Models of the driver and the store. Fast, and a failure of any workload can be shrunk and drawn.
     #[default]
     Model,
     /// The tokio runtime, its sessions and the redb store, in virtual time.
