@@ -30,8 +30,8 @@ them instead: that loses nothing.
     serve clients on their own.
   - The revisions of lost writes are issued again, so fencing tokens can go
     backwards and watches can miss changes. To prevent that, start the node where
-    clients can't reach it, take a backup, and restore it with --bump-revision
-    and --mark-compacted.
+    clients can't reach it, take a backup, stop the node, empty its directory,
+    and restore the backup there with --bump-revision and --mark-compacted.
   - Copy the directory first. Recovery can't be undone.
 
 The node must be stopped. The recovery is recorded in the log; `quorate inspect`
@@ -142,7 +142,7 @@ fn print_result(dir: &Path, forced: &Forced, json: bool, is_application: bool) -
              node without peers doesn't need, or issue certificates for the new cluster\n\
              - start it, without --bootstrap: quorate serve --config …, or\n  \
              quorate serve --id {node} --cluster {cluster} --data {}\n\
-             - destroy node {}: they must never run again with their current data\n\
+             - destroy the other nodes ({}): they must never run again with their current data\n\
              - to add nodes: issue certificates for the new cluster (`quorate ca`), then run `quorate member add`\n",
             escape_path(dir),
             backup_file::ids(&others),
