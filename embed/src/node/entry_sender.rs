@@ -23,7 +23,7 @@ use crate::{
     state::Monitor,
 };
 
-/// The pause between two attempts on the same leader grows from the first value to the second.
+/// The pause between two attempts on the same leader starts at this value, and grows up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 

@@ -54,7 +54,7 @@ use crate::format::hash;
 ///
 /// | If | Then |
 /// | --- | --- |
-/// | A node's state is not the confirmed one | It saves its state as `diverged-at-INDEX.backup` in its directory, and serves nothing until it has fetched a peer's. If that happens again within ten minutes, it stops with [`Stopped::Diverged`](crate::Stopped::Diverged) |
+/// | A node's state is not the confirmed one | It saves its state as `diverged-at-INDEX.backup` in its directory, and serves nothing until it has fetched a peer's. If that happens again within 600 election timeouts (ten minutes by default), it stops with [`Stopped::Diverged`](crate::Stopped::Diverged) |
 /// | No majority agrees | The state is *disputed*. No node is [ready](crate::Node::is_ready) until one does, or you call [`Node::keep_state`](crate::Node::keep_state) |
 ///
 /// Until the next comparison, a node with a wrong state gives wrong answers.

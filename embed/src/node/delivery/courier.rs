@@ -181,7 +181,7 @@ impl Courier {
                     return first;
                 }
                 Some(first) => {
-                    let _is_due = timeout_at(first.due, self.retry_added.notified()).await;
+                    let _timed_out = timeout_at(first.due, self.retry_added.notified()).await;
                 }
                 None => self.retry_added.notified().await,
             }
