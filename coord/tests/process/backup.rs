@@ -333,7 +333,7 @@ async fn forced_recovery_keeps_the_data_and_rejects_former_members() {
     assert_eq!(json(run(&["inspect", "--json"], &[&third])), before, "nothing was changed");
     let output = run(&["recover", "--force-single", "--yes", "--json"], &[&third]);
     let warning = String::from_utf8(output.stderr.clone()).unwrap();
-    assert!(warning.contains("acknowledged by node 1, 2 are lost"), "{warning}");
+    assert!(warning.contains("acknowledged by nodes 1, 2 are lost"), "{warning}");
     assert!(warning.contains("--bump-revision"), "{warning}");
     let told = json(output);
     let new = told["cluster"].as_str().unwrap().to_owned();

@@ -528,6 +528,8 @@ impl<S: Replicate> Node<S> {
     /// and that follow the last one that it has acknowledged. All nodes emit the same events in the same order, each
     /// when it applies the command.
     ///
+    /// Only a [`Service`](crate::service::Service) emits events. In these examples, the counter emits each new total.
+    ///
     /// A subscriber never holds up the node. If it misses events, it gets a [`Gap`](crate::service::Gap).
     ///
     /// ```

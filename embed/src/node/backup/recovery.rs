@@ -248,14 +248,17 @@ impl fmt::Display for Recovery {
 
         let mut others = membership.members();
         others.retain(|id| id != node);
-        let others = list(&others);
+        let others = match others.as_slice() {
+            [other] => format!("node {other}"),
+            several => format!("nodes {}", list(several)),
+        };
         writeln!(
             f,
-            "WARNING: later writes acknowledged by node {others} are lost; unacknowledged writes may be committed."
+            "WARNING: later writes acknowledged by {others} are lost; unacknowledged writes may be committed."
         )?;
         write!(
             f,
-            "WARNING: node {others} must be destroyed: stop it permanently and delete its data. This can't be undone."
+            "WARNING: {others} must be destroyed: stop each permanently and delete its data. This can't be undone."
         )
     }
 }
