@@ -18,7 +18,8 @@ use super::{
 
 /// The default of an hour allows only a few hundred keys a second. With this one, a run also pays for their expiry.
 pub(super) const LIFETIME: Duration = Duration::from_secs(5);
-pub(super) const MAX_KEYS: u32 = 1_000_000;
+/// Far more than a fast machine adds in one lifetime, because keys over the limit are refused.
+pub(super) const MAX_KEYS: u32 = 10_000_000;
 
 /// Returns a new key that is as long as a UUID.
 pub(super) fn next() -> [u8; 36] {

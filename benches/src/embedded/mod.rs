@@ -124,6 +124,7 @@ struct Load {
     p99: f64,
     max: f64,
     failed: u64,
+    first_error: Option<String>,
     /// Proposals in a batch, in the mean.
     batch: f64,
 }

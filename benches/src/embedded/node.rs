@@ -3,7 +3,7 @@
 use std::{
     future::pending,
     io::BufRead as _,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -202,14 +202,14 @@ async fn start_runtime(place: &Place) -> Result<runtime::Node<Count>> {
         .await?)
 }
 
-/// Asks for it once. Says whether there was an answer.
-async fn ask(node: &Node, what: What, command: &Bytes) -> bool {
+/// Sends one request, and waits for its reply.
+async fn ask(node: &Node, what: What, command: &Bytes) -> Result<()> {
     let read = |consistency| node.read(consistency);
     match what {
-        What::Command { .. } => node.propose(command.clone()).await.is_ok(),
-        What::LinearizableRead => read(Consistency::Linearizable).await.is_ok(),
-        What::LeaseRead => read(Consistency::Lease).await.is_ok(),
-        What::StaleRead => read(Consistency::Stale).await.is_ok(),
+        What::Command { .. } => node.propose(command.clone()).await,
+        What::LinearizableRead => read(Consistency::Linearizable).await.map(drop),
+        What::LeaseRead => read(Consistency::Lease).await.map(drop),
+        What::StaleRead => read(Consistency::Stale).await.map(drop),
     }
 }
 
@@ -219,21 +219,25 @@ async fn load(node: &Node, what: What, clients: u32, length: Duration) -> Result
     let command = Bytes::from(vec![7; size as usize]);
     // Microseconds, to three digits, up to a minute.
     let all = Arc::new(Mutex::new(Histogram::<u64>::new_with_bounds(1, 60_000_000, 3)?));
+    let first_error = Arc::new(OnceLock::new());
     let before = node.status().await?.counts;
     let begun = Instant::now();
     let mut tasks = JoinSet::new();
     for _ in 0..clients {
         let (node, command, all) = (node.clone(), command.clone(), all.clone());
+        let first_error = first_error.clone();
         tasks.spawn(async move {
             let (mut failed, mut times) = (0, Vec::with_capacity(TOGETHER));
             let mut asked = Instant::now();
             while asked - begun < length {
-                let done = ask(&node, what, &command).await;
+                let outcome = ask(&node, what, &command).await;
                 let answered = Instant::now();
-                if done {
-                    times.push(answered - asked);
-                } else {
-                    failed += 1;
+                match outcome {
+                    Ok(()) => times.push(answered - asked),
+                    Err(error) => {
+                        failed += 1;
+                        first_error.get_or_init(|| format!("{error:#}"));
+                    }
                 }
                 if times.len() == TOGETHER {
                     record(&all, &mut times);
@@ -261,6 +265,7 @@ async fn load(node: &Node, what: What, clients: u32, length: Duration) -> Result
         p99: ms(all.value_at_quantile(0.99)),
         max: ms(all.max()),
         failed,
+        first_error: first_error.get().cloned(),
         batch: (after.proposals - before.proposals) as f64 / (after.batches - before.batches).max(1) as f64,
     })
 }

@@ -43,7 +43,9 @@ pub(super) fn race(args: &Args, mut contenders: Vec<Contender>) -> Result<()> {
             let step =
                 Step::Load { what, clients: args.clients, seconds, panics_per_second: *panics_per_second };
             let load: Load = one(parts, *leader, step)?;
-            anyhow::ensure!(load.failed == 0, "{} proposals failed", load.failed);
+            if let Some(error) = load.first_error {
+                anyhow::bail!("{} proposals failed, the first with: {error}", load.failed);
+            }
             rates.push(load.per_second);
         }
     }
