@@ -26,8 +26,9 @@ use crate::{
 /// A replay has the machine to itself, unlike a node.
 const CACHE_BYTES: usize = 32 << 20;
 
-/// The changes in memory are written once their entries have this size, or are this old.
-const CHECKPOINT_BYTES: usize = 16 << 20;
+/// The changes in memory are written once their entries have this size, or are this old. Larger checkpoints leave fewer
+/// runs for a read to search.
+const CHECKPOINT_BYTES: usize = 64 << 20;
 const CHECKPOINT_TIME: Duration = Duration::from_secs(1);
 
 pub(super) struct Scratch {
