@@ -66,7 +66,7 @@ pub fn bytes(bytes: impl Into<Vec<u8>>) -> Bytes {
 
 /// Defines constructors for requests that select a key or a key range.
 macro_rules! of_keys {
-    ($($request:ident)*) => {$(
+    ($($request:ident, $empty_start:expr;)*) => {$(
         impl $request {
             /// Selects one key.
             #[must_use]
@@ -74,7 +74,7 @@ macro_rules! of_keys {
                 Self { key: bytes(key), ..Self::default() }
             }
 
-            /// Selects all keys that start with `prefix`.
+            /// Selects all keys that start with `prefix`. A delete is refused if that is empty: use `all`.
             #[must_use]
             pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
                 let prefix = prefix.into();
@@ -98,15 +98,20 @@ macro_rules! of_keys {
             #[must_use]
             pub fn range(start: impl Into<Vec<u8>>, end: impl Into<Vec<u8>>) -> Self {
                 let (start, end) = (bytes(start), bytes(end));
-                // Keys cannot be empty, so a range from "" starts at the smallest key.
-                let start = if start.is_empty() { Bytes::from_static(FIRST) } else { start };
+                let start = if start.is_empty() { Bytes::from_static($empty_start) } else { start };
                 Self { key: start, range_end: end, ..Self::default() }
             }
         }
     )*};
 }
 
-of_keys! { RangeRequest DeleteRangeRequest WatchCreateRequest }
+of_keys! {
+    // Keys cannot be empty, so a range from "" starts at the smallest key.
+    RangeRequest, FIRST;
+    WatchCreateRequest, FIRST;
+    // An empty prefix is more often a missing setting than a wish to delete everything. The server refuses it.
+    DeleteRangeRequest, b"";
+}
 
 impl PutRequest {
     /// Writes `value` to `key`.

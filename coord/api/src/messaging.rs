@@ -6,7 +6,7 @@ use prost::Message as _;
 use crate::pb::{
     command::Author,
     messaging::{
-        ExecuteRequest, ExecuteResponse, Failure, MessagingCommand, Operation, Outcome, failure::Code,
+        ExecuteRequest, ExecuteResponse, Failure, Label, MessagingCommand, Operation, Outcome, failure::Code,
         operation::Target, outcome::Result as Done, queue_operation::Action as Queue,
         stream_operation::Action as Stream,
     },
@@ -140,6 +140,31 @@ impl Outcome {
             Some(Done::Failure(failure)) => Some(failure),
             _ => None,
         }
+    }
+}
+
+impl Label {
+    /// Checks that this annotation of a queue claims no protection, because an annotation has no effect.
+    ///
+    /// # Errors
+    /// What the annotation claims, and how to get that protection.
+    pub fn check_annotation(&self) -> Result<(), String> {
+        const USE_ROLES: &str = "access policies are not enforced: use users, roles and access keys";
+        const ENCRYPT_VOLUME: &str =
+            "messages are not encrypted: put the data directory on an encrypted volume";
+
+        let value = self.value();
+        let allows_all =
+            || value.split_whitespace().collect::<String>() == r#"{"redrivePermission":"allowAll"}"#;
+        let why = match &*self.name {
+            _ if value.is_empty() => return Ok(()),
+            "Policy" => USE_ROLES,
+            "RedriveAllowPolicy" if !allows_all() => USE_ROLES,
+            "KmsMasterKeyId" => ENCRYPT_VOLUME,
+            "SqsManagedSseEnabled" if !value.eq_ignore_ascii_case("false") => ENCRYPT_VOLUME,
+            _ => return Ok(()),
+        };
+        Err(format!("the attribute {} is not supported, because {why}", self.name))
     }
 }
 

@@ -5,7 +5,7 @@ use prost::Message as _;
 use quorate_coord_api::pb::{
     command::{
         self, AuthChange, AuthReply, Author, ForcedRecovery, LeaseRenewal, LeaseRenewed, MembersChange,
-        MembersReply, Recorded, Tick, command::Op, command_reply::Result as Wire,
+        MembersReply, Recorded, Tick, auth_change::Change, command::Op, command_reply::Result as Wire,
     },
     etcdserverpb::{
         AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest,
@@ -22,7 +22,7 @@ use super::{check::is_brief, error::KvError, members::FIRST_VERSION};
 /// A command is applied only once all members support its format
 /// ([`Machine::version`](super::Machine::version)). A new kind of command, or a change to the meaning of an
 /// existing one, therefore needs a format above [`NEWEST_VERSION`](super::NEWEST_VERSION).
-pub const FORMAT: u32 = 2;
+pub const FORMAT: u32 = 7;
 
 /// A replicated change to the state.
 #[derive(Clone, PartialEq, Debug)]
@@ -61,6 +61,7 @@ impl Command {
     pub const fn format(&self) -> u32 {
         match self {
             Self::Put(_) | Self::DeleteRange(_) | Self::Txn(_) | Self::Compact(_) | Self::Recovered(_) => 1,
+            Self::Auth(AuthChange { change: Some(Change::LogOut(_)) }) => 7,
             Self::Tick(_)
             | Self::LeaseGrant(_)
             | Self::LeaseRevoke(_)

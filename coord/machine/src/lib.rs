@@ -101,6 +101,9 @@ const PACED_EXPIRY: u32 = 3;
 /// The cluster version from which the state hash covers the contents of values, queues and streams.
 const HASHED_CONTENTS: u32 = 5;
 
+/// The cluster version from which no message is discarded without a trace, and no idempotency key is forgotten early.
+const LOSSLESS_MESSAGING: u32 = 7;
+
 /// A tick stops ending leases once it has removed this many leases and keys in total. Replicas must agree on
 /// it, so changing it needs a new cluster version.
 const EXPIRY_STEP: usize = 1_000;

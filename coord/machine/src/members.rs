@@ -18,8 +18,9 @@ pub const FIRST_VERSION: u32 = members::FIRST_VERSION;
 
 /// The newest cluster version that this release supports. Version 3 adds queues and streams, whose commands are
 /// not variants of [`Command`], and ends leases in steps. Version 4 revises queues and streams. Version 5
-/// extends the state hash, and replaces a learner in one change. Version 6 adds standbys.
-pub const NEWEST_VERSION: u32 = 6;
+/// extends the state hash, and replaces a learner in one change. Version 6 adds standbys. Version 7 keeps
+/// messages and idempotency keys that earlier ones dropped, and adds logouts.
+pub const NEWEST_VERSION: u32 = 7;
 
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Members {

@@ -6,7 +6,8 @@
 //!
 //! ```text
 //! magic       8 bytes   "QRTCOORD"
-//! version     u32       2, or with a messaging section 3, 4 from cluster version 4, and 5 with standbys
+//! version     u32       6. Before cluster version 7: 2, or with a messaging section 3, 4 from cluster
+//!                       version 4, and 5 with standbys
 //! revision    i64       current revision, at least 1
 //! compacted   i64       revision of the last compaction, or -1
 //! keys        u64       number of keys
@@ -46,7 +47,7 @@ use quorate_coord_api::{
 use quorate_core::{Frozen, Sink, Source, StateError};
 
 use super::{
-    Machine,
+    LOSSLESS_MESSAGING, Machine,
     alarm::Alarms,
     auth::Auth,
     hash::Hasher,
@@ -57,14 +58,16 @@ use super::{
 
 const MAGIC: &[u8; 8] = b"QRTCOORD";
 
-/// The format that this release writes for a state without queues, streams or access keys. Those need cluster
-/// version 3 and a later format, so a snapshot is always readable by every member. Every format from 1 can be
-/// read.
+/// The format of a state that has neither queues, streams or access keys, nor cluster version 7. A state is written in
+/// the oldest format that can hold it, so every member can read it. Every format from 1 can be read.
 pub const SNAPSHOT_FORMAT: u32 = 2;
 
 /// The format of a state whose members include standbys or new voters. It always has a messaging section. The two
 /// before it are numbered like the cluster versions whose records they hold.
-const NEWEST_FORMAT: u32 = 5;
+const STANDBY_FORMAT: u32 = 5;
+
+/// The format of every state from cluster version 7. It always has a messaging section.
+const NEWEST_FORMAT: u32 = 6;
 
 /// Target size of the chunks passed to the sink. Small fields are buffered up to this size, and large values
 /// are split at it.
@@ -251,7 +254,7 @@ impl Machine {
                 None => Some(false),
             };
             while input.part(&mut hasher, &mut restore, "invalid queue, stream or access key")? {}
-            let may_be_empty = head.format == NEWEST_FORMAT;
+            let may_be_empty = head.format >= STANDBY_FORMAT;
             input.check(may_be_empty || !machine.messaging.is_unused(), "the messaging section is empty")?;
             input
                 .check(head.format == machine.snapshot_format(), "the format is not the cluster version's")?;
@@ -269,8 +272,10 @@ impl Machine {
     }
 
     fn snapshot_format(&self) -> u32 {
-        if self.members.list().has_marks() {
+        if self.version() >= LOSSLESS_MESSAGING {
             NEWEST_FORMAT
+        } else if self.members.list().has_marks() {
+            STANDBY_FORMAT
         } else if self.messaging.is_unused() {
             SNAPSHOT_FORMAT
         } else {

@@ -509,6 +509,7 @@ fn rejects_snapshots_with_invalid_users_or_roles() {
         no_password: false,
         roles: roles.iter().map(|&role| role.into()).collect(),
         since: 2,
+        logouts: 0,
     };
     let role = |name: &str, permissions: &[(&str, &str)]| Role {
         name: bytes(name),

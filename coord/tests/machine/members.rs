@@ -5,7 +5,7 @@ use bytes::Bytes;
 use proptest::{collection::vec, prelude::*};
 use prost::Message as _;
 use quorate_coord::{
-    machine::{Command, FIRST_VERSION, FORMAT, KvError, Machine, NEWEST_VERSION, Response},
+    machine::{Command, FIRST_VERSION, KvError, Machine, NEWEST_VERSION, Response},
     pb::command::{
         self, CommandError, LeaseRenewal, MemberRecord, MembersChange, MembersReply, MembershipWish,
         RaftMembers, Tick, WishEnded, command::Op, members_change::Change, membership_wish::Kind,
@@ -318,10 +318,10 @@ proptest! {
     #[test]
     fn replicas_of_two_releases_never_differ(steps in vec((0_u32..6, 1_u64..=3, any::<u32>()), 0..60)) {
         let raft = Membership::of_voters((1..=3).map(NodeId));
-        let next = FORMAT + 1;
+        let next = FIRST_VERSION + 1;
         // A node of the older release is started anew as the newer one when it has to be.
-        let mut replicas = [Machine::of_release(next), Machine::of_release(FORMAT), Machine::of_release(FORMAT)];
-        let mut knows = [next, FORMAT, FORMAT];
+        let mut replicas = [Machine::of_release(next), Machine::of_release(FIRST_VERSION), Machine::of_release(FIRST_VERSION)];
+        let mut knows = [next, FIRST_VERSION, FIRST_VERSION];
         let begin = LogId::new(Term(1), Index(1));
         replicas.iter_mut().for_each(|replica| replica.membership(begin, &raft));
         let told = Change::Raft(RaftMembers::of(Index(1), &raft));
@@ -342,7 +342,7 @@ proptest! {
                 }
                 1 => log.push(members(Change::Record(record(node, "", knows[id])))),
                 2 | 3 => log.push(write(next, n)),
-                _ => log.push(write(FORMAT, n)),
+                _ => log.push(write(FIRST_VERSION, n)),
             }
             for payload in log.drain(..) {
                 let id = LogId::new(Term(1), Index(2));

@@ -112,6 +112,11 @@ pub(crate) fn on(queue: &str, action: Action) -> Operation {
     Operation { target: Some(Target::Queue(QueueOperation { queue: queue.into(), action: Some(action) })) }
 }
 
+pub(crate) fn update(create: Action) -> Action {
+    let Action::Create(change) = create else { unreachable!() };
+    Action::Update(change)
+}
+
 pub(crate) fn create(settings: QueueSettings) -> Action {
     Action::Create(QueueChange { settings: Some(settings), ..QueueChange::default() })
 }
@@ -179,6 +184,56 @@ fn messages_are_delayed_and_expire() {
     for (ticks, counts) in [(4, [0, 0, 1]), (1, [1, 0, 0]), (66, [1, 0, 0]), (1, [0, 0, 0])] {
         replica.tick(ticks, 1000);
         assert_eq!(replica.counts("q"), counts, "at {}", replica.machine.now());
+    }
+}
+
+#[test]
+fn a_message_is_kept_by_default_and_needs_no_ticks() {
+    let mut replica = Replica::with(&[("q", plain())]);
+    replica.run("q", send("a")).unwrap();
+    assert!(!replica.machine.needs_ticks());
+    replica.tick(30, 86_400_000);
+    assert_eq!(replica.counts("q"), [1, 0, 0]);
+}
+
+#[test]
+fn an_expired_message_becomes_a_dead_letter_or_is_counted() {
+    let brief = |settings| QueueSettings { retention_seconds: Some(60), ..settings };
+    // Entries from before version 7 replay as they were applied.
+    for (version, dead_letters, counted) in [(6, 0, None), (7, 1, Some(("alone", 1)))] {
+        let queues = [("dead", plain()), ("q", brief(dead_letters_to("dead"))), ("alone", brief(plain()))];
+        let mut replica = Replica::at_version(version, &queues);
+        let sent = ["q", "alone"].map(|queue| replica.run(queue, send("a")).unwrap().messages.remove(0));
+        replica.tick(80, 1000);
+
+        replica.machine = Machine::read_snapshot(&mut &replica.snapshot()[..]).unwrap();
+        assert_eq!(["q", "alone", "dead"].map(|queue| replica.counts(queue)[0]), [0, 0, dead_letters]);
+        assert_eq!(Vec::from_iter(replica.machine.expired_messages()), Vec::from_iter(counted));
+        for letter in replica.receive("dead", 1, 30) {
+            assert_eq!((&letter.id, &*letter.source), (&sent[0].id, "q"));
+        }
+    }
+}
+
+#[test]
+fn a_queue_from_before_version_7_keeps_its_retention_period_and_reports_no_protection() {
+    let mut replica = Replica::at_version(6, &[]);
+    let label = |name: &str, value: &str| Label { name: name.into(), value: Some(value.into()) };
+    let annotations = vec![label("FifoThroughputLimit", "perQueue"), label("Policy", "{}")];
+    replica
+        .run("q", Action::Create(QueueChange { annotations: annotations.clone(), ..QueueChange::default() }))
+        .unwrap();
+    let unlimited = update(create(QueueSettings { retention_seconds: Some(0), ..plain() }));
+    assert_eq!(replica.run("q", unlimited.clone()), Err(Code::InvalidSetting));
+
+    replica.upgrade(7);
+    for (change, seconds) in [(create(plain()), 345_600), (unlimited, 0)] {
+        replica.run("q", change).unwrap();
+        let info = replica.run("q", Action::Describe(Empty {})).unwrap().queues.remove(0);
+        assert_eq!(
+            (info.settings.unwrap().retention_seconds(), &info.annotations[..]),
+            (seconds, &annotations[..1])
+        );
     }
 }
 
@@ -303,7 +358,7 @@ fn queues_are_listed_by_prefix_in_pages() {
 }
 
 #[test]
-fn queues_need_cluster_version_3_and_only_they_change_the_snapshot_format() {
+fn queues_need_cluster_version_3_and_snapshots_have_the_oldest_format_that_fits() {
     let mut old = Replica { machine: Machine::new(), ..Replica::new() };
     let refused = old.execute(request([on("q", create(plain()))])).unwrap_err();
     // A node of an earlier release gives the same reply.
@@ -313,9 +368,9 @@ fn queues_need_cluster_version_3_and_only_they_change_the_snapshot_format() {
     );
     assert!(old.machine == Machine::new());
     let format = |replica: &Replica| SnapshotHead::read(&mut &replica.snapshot()[..]).unwrap().format;
-    let (unused, used) = (Replica::new(), Replica::with(&[("q", plain())]));
+    let (unused, used) = (Replica::at_version(6, &[]), Replica::at_version(6, &[("q", plain())]));
     let unrevised = Replica::at_version(3, &[("q", plain())]);
-    assert_eq!([&old, &unused, &unrevised, &used].map(format), [2, 2, 3, 4]);
+    assert_eq!([&old, &unused, &unrevised, &used, &Replica::new()].map(format), [2, 2, 3, 4, 6]);
     assert_ne!(unused.machine.state_hash(), used.machine.state_hash());
     assert_ne!(unused.machine.digest(), used.machine.digest());
 }

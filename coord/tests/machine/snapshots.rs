@@ -196,10 +196,10 @@ fn every_truncation_and_every_flipped_bit_is_noticed() {
 #[test]
 fn an_unsupported_format_error_names_the_supported_range() {
     let mut other = snapshot(&Machine::new());
-    other[8..12].copy_from_slice(&6_u32.to_le_bytes());
+    other[8..12].copy_from_slice(&7_u32.to_le_bytes());
     let error = read(&other).unwrap_err();
-    assert!(matches!(error, RestoreError::Version(6)));
-    assert_eq!(error.to_string(), "unsupported snapshot format 6: this release supports 1 to 5");
+    assert!(matches!(error, RestoreError::Version(7)));
+    assert_eq!(error.to_string(), "unsupported snapshot format 7: this release supports 1 to 6");
 }
 
 /// Format 1 has no leases.

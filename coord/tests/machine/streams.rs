@@ -214,7 +214,7 @@ fn a_producer_can_repeat_an_append_until_its_key_is_forgotten() {
     streams.run("s", Action::Configure(IdempotencySettings { seconds: 2, keys: 2 })).unwrap();
     let appends = [("p", "a"), ("p", "a"), ("q", "a"), ("p", "b"), ("p", "c"), ("p", "a"), ("q", "a")];
     let added = appends.map(|(producer, key)| streams.add(keyed(producer, key)).unwrap().1);
-    assert_eq!(added, [0, 0, 1, 2, 3, 4, 1]);
+    assert_eq!(added, [0, 0, 1, 2, 3, 0, 1]);
     streams.time_ms = 3000;
     assert_eq!(streams.add(keyed("q", "a")), Ok((1000, 1)));
     streams.time_ms = 3001;
@@ -223,6 +223,37 @@ fn a_producer_can_repeat_an_append_until_its_key_is_forgotten() {
     streams.time_ms = 9000;
     streams.run("s", Action::Trim(keep(0))).unwrap();
     assert_eq!(streams.info("s").bytes, Streams::with_entries(0).info("s").bytes);
+}
+
+#[test]
+fn a_repeated_pipeline_adds_nothing_however_long_it_is() {
+    let pipeline = Vec::from_iter((0..500).map(|key| on("s", add(keyed("p", &key.to_string())))));
+    // Entries from before version 7 replay as they were applied.
+    for (version, length) in [(6, 1500), (7, 500)] {
+        let mut streams = Streams { replica: Replica::at_version(version, &[]), ..Streams::new() };
+        streams.pipeline(pipeline.clone());
+        streams.replica.machine = Machine::read_snapshot(&mut &streams.replica.snapshot()[..]).unwrap();
+        streams.pipeline(pipeline.clone());
+        streams.run("s", Action::Configure(IdempotencySettings { seconds: 200, keys: 1000 })).unwrap();
+        streams.pipeline(pipeline.clone());
+        assert_eq!(streams.info("s").length, length);
+    }
+}
+
+#[test]
+fn the_keys_of_an_idle_stream_are_deleted_in_steps() {
+    let mut streams = Streams::new();
+    streams.pipeline(Vec::from_iter((0..1500).map(|key| on("s", add(keyed("p", &key.to_string()))))));
+    streams.time_ms = 50_000;
+    streams.add(keyed("p", "later")).unwrap();
+
+    let mut left = Vec::new();
+    while let Some(time_ms) = streams.replica.machine.next_stream_expiry() {
+        let sweep = MessagingCommand { expires_streams: true, time_ms, ..MessagingCommand::default() };
+        streams.replica.machine.apply(&entry(sweep.into_payload())).result.unwrap();
+        left.push((time_ms, streams.info("s").idempotency.unwrap().keys));
+    }
+    assert_eq!(left, [(120_000, 501), (120_000, 1), (170_000, 0)]);
 }
 
 #[test]

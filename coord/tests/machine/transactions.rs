@@ -15,7 +15,7 @@ use quorate_coord::{
 
 use crate::{
     auth::{add_role, add_user, ask, author, change_password, command, enable, grant, grant_role, secret},
-    queues::{Replica, acknowledge, create, dead_letters_to, on, plain, request, send},
+    queues::{Replica, acknowledge, create, dead_letters_to, on, plain, request, send, update},
     support::{get, op, put, txn, txn_if},
 };
 
@@ -116,11 +116,6 @@ fn roles_govern_queues() {
     assert_eq!(replica.execute(with_put), Err(AuthError::PermissionDenied.into()));
     replica.author = Author::default();
     assert_eq!(replica.execute(request([on("both", send("a"))])), Err(AuthError::UserEmpty.into()));
-}
-
-fn update(create: Action) -> Action {
-    let Action::Create(change) = create else { unreachable!() };
-    Action::Update(change)
 }
 
 #[test]

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_coord::{
-    machine::{Command, FORMAT, KvError, MAX_TXN_DEPTH, Machine, Reply, ReplyError, Response, check_txn},
+    machine::{
+        Command, FIRST_VERSION, KvError, MAX_TXN_DEPTH, Machine, Reply, ReplyError, Response, check_txn,
+    },
     pb::{
         command,
         etcdserverpb::{CompactionRequest, PutRequest},
@@ -53,15 +55,15 @@ fn a_malformed_command_fails_and_changes_nothing() {
         (vec![], "format 0"),
         (vec![0xff; 5], "is no command"),
         (b"not protobuf".to_vec(), "is no command"),
-        (other(FORMAT + 1, a_put.clone()), "format 3 can't be applied: all members know 1 to 2"),
+        (other(FIRST_VERSION + 1, a_put.clone()), "format 3 can't be applied: all members know 1 to 2"),
         (other(0, a_put.clone()), "format 0"),
-        (other(FORMAT, None), "of no kind"),
+        (other(FIRST_VERSION, None), "of no kind"),
     ];
     // A kind from the future: field 200, a message.
-    let mut future = other(FORMAT, None);
+    let mut future = other(FIRST_VERSION, None);
     future.extend([0xc2, 0x0c, 0]);
     cases.push((future, "of no kind"));
-    let truncated = other(FORMAT, a_put);
+    let truncated = other(FIRST_VERSION, a_put);
     cases.push((truncated[..truncated.len() - 1].to_vec(), "is no command"));
 
     let mut machine = Machine::new();
@@ -79,10 +81,10 @@ fn a_malformed_command_fails_and_changes_nothing() {
 
 #[test]
 fn a_malformed_reply_reports_the_cause() {
-    let reply = command::CommandReply { version: FORMAT, result: None, revision: 1 };
+    let reply = command::CommandReply { version: FIRST_VERSION, result: None, revision: 1 };
     let decode = |reply: &command::CommandReply| Reply::try_from(Bytes::from(reply.encode_to_vec()));
     assert_eq!(decode(&reply), Err(ReplyError::Empty));
-    assert_eq!(decode(&command::CommandReply { version: 3, ..reply }), Err(ReplyError::Format(3)));
+    assert_eq!(decode(&command::CommandReply { version: 8, ..reply }), Err(ReplyError::Format(8)));
     assert!(matches!(Reply::try_from(Bytes::from_static(b"\xff")), Err(ReplyError::Decode(_))));
 }
 

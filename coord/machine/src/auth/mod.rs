@@ -4,8 +4,8 @@
 //! everything, even if no such role has been created. While authentication is disabled, callers are not
 //! identified and anyone can change users and roles.
 //!
-//! The *auth revision* increases with every change except enabling authentication. A node authenticates the
-//! caller against its own state and puts the revision into the command
+//! The *auth revision* increases with every change except a logout and enabling authentication. A node authenticates
+//! the caller against its own state and puts the revision into the command
 //! ([`Author`](quorate_coord_api::pb::command::Author)). Permissions are checked when the command is applied
 //! ([`permit`]). If the user has been recreated or its password changed by then, the caller must authenticate
 //! again.
@@ -49,6 +49,8 @@ struct User {
     roles: Vec<String>,
     /// The auth revision at which the user was created or the password last changed.
     since: u64,
+    /// How often the user has logged out of the console.
+    logouts: u64,
 }
 
 impl User {
@@ -107,6 +109,7 @@ impl Auth {
             Some(Change::RoleRevokePermission(revoke)) => {
                 self.revoke_permission(&revoke.role, &revoke.key, &revoke.range_end)?;
             }
+            Some(Change::LogOut(log_out)) => self.log_out(&log_out.name)?,
             None => {
                 let what = "a change of users, roles or permissions is of no kind that this version knows";
                 return Err(KvError::BadCommand(what.into()));
@@ -142,7 +145,7 @@ impl Auth {
         }
         self.count();
         let password = password.filter(|hash| !no_password && !hash.bytes.is_empty());
-        let user = User { password, no_password, roles: Vec::new(), since: self.revision() };
+        let user = User { password, no_password, roles: Vec::new(), since: self.revision(), logouts: 0 };
         set(&mut self.users, name, user);
         Ok(())
     }
@@ -162,6 +165,12 @@ impl Auth {
         user.password = password.filter(|hash| !user.no_password && !hash.bytes.is_empty());
         user.since = self.revision();
         set(&mut self.users, name, user);
+        Ok(())
+    }
+
+    fn log_out(&mut self, name: &str) -> Result<(), AuthError> {
+        let user = self.users.get_mut(name.as_bytes()).ok_or(AuthError::UserNotFound)?;
+        user.logouts = user.logouts.saturating_add(1);
         Ok(())
     }
 
@@ -251,6 +260,7 @@ impl Auth {
             no_password: user.no_password,
             roles: user.roles.clone(),
             since: user.since,
+            logouts: user.logouts,
         };
         let role = |(name, role): &(Bytes, Role)| authpb::Role {
             name: name.clone(),
@@ -270,9 +280,8 @@ impl Auth {
         for authpb::Role { name, key_permission } in &state.roles {
             set(&mut auth.roles, std::str::from_utf8(name).ok()?, Role::of(key_permission)?);
         }
-        for UserState { name, password, no_password, roles, since } in &state.users {
-            let (password, no_password, roles) = (password.clone(), *no_password, roles.clone());
-            set(&mut auth.users, name, User { password, no_password, roles, since: *since });
+        for UserState { name, password, no_password, roles, since, logouts } in state.users.iter().cloned() {
+            set(&mut auth.users, &name, User { password, no_password, roles, since, logouts });
         }
         let sound = |user: &User| {
             user.roles.is_sorted_by(|a, b| a < b)

@@ -7,12 +7,13 @@
 //! | Attach a key to a lease, renew or revoke a lease | Write permission on each attached key |
 //! | List the keys attached to a lease | Read permission on each attached key |
 //! | Grant a lease, list alarms | Any user |
+//! | Log out | That user |
 //! | Compact; change alarms, members, users, roles or permissions | The role `root` |
 //!
 //! These are the rules of etcd 3.5.32. Everything is allowed while authentication is disabled.
 
 use quorate_coord_api::pb::{
-    command::Author,
+    command::{AuthChange, Author, auth_change::Change},
     etcdserverpb::{PutRequest, RequestOp, TxnRequest, alarm_request::AlarmAction, request_op::Request},
 };
 
@@ -217,6 +218,11 @@ impl Machine {
                 renewal.ids.iter().try_for_each(|lease| self.may_hold_lease(author, *lease))
             }
             Command::Alarm(alarm) if alarm.action == AlarmAction::Get as i32 => self.is_user(author),
+            Command::Auth(AuthChange { change: Some(Change::LogOut(log_out)) })
+                if log_out.name == author.user =>
+            {
+                self.is_user(author)
+            }
             Command::Alarm(_)
             | Command::Compact(_)
             | Command::Members(_)

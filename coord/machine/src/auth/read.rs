@@ -74,6 +74,12 @@ mod secrets {
             self.auth.user(user)?.password.as_ref()
         }
 
+        /// Returns how often the user has logged out of the console.
+        #[doc(hidden)]
+        pub fn logouts_of(&self, user: &str) -> u64 {
+            self.auth.user(user).map_or(0, |user| user.logouts)
+        }
+
         /// Returns whether a login by `user` at auth revision `revision` is still valid.
         #[doc(hidden)]
         pub fn still_knows(&self, user: &str, revision: u64) -> bool {

@@ -16,7 +16,7 @@ use quorate_coord_api::{
 };
 
 use super::{Moment, Scope};
-use crate::{Command, KvError, Machine, Reply, Response, read::header, txn::Path};
+use crate::{Command, KvError, LOSSLESS_MESSAGING, Machine, Reply, Response, read::header, txn::Path};
 
 /// Returns the reply that carries `response`.
 ///
@@ -49,6 +49,9 @@ impl Machine {
         if command.expires_streams {
             self.alarms.admit(&Command::Txn(TxnRequest::default()))?;
             self.messaging.streams.expire(command.time_ms, &mut self.garbage);
+            if self.moment().is_lossless {
+                self.messaging.streams.expire_keys(command.time_ms);
+            }
             return Ok(Response::Ticked);
         }
         let Some(mut response) = self.transact(command, needs_reply)? else { return Ok(Response::TooLong) };
@@ -109,7 +112,11 @@ impl Machine {
     }
 
     pub(crate) const fn moment(&self) -> Moment {
-        Moment { clock: self.now(), is_revised: self.version() >= REVISED_MESSAGING_FORMAT }
+        Moment {
+            clock: self.now(),
+            is_revised: self.version() >= REVISED_MESSAGING_FORMAT,
+            is_lossless: self.version() >= LOSSLESS_MESSAGING,
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use quorate_coord_api::pb::{
 };
 
 use super::{
-    Scope,
+    Kind, Scope,
     command::{aborted, aborts},
 };
 use crate::{EntryCursor, KvError, Machine, is_read_only, read::header};
@@ -124,6 +124,18 @@ impl Machine {
         self.auth.is_current_user(author)?;
         Ok(self.messaging.streams.cursor(stream, range, &Scope::new(&self.auth, author, self.moment(), 0)))
     }
+
+    /// Returns whether the caller has read access to a queue.
+    #[must_use]
+    pub fn may_read_queue(&self, author: &Author, name: &[u8]) -> bool {
+        self.may_read(author, &Kind::Queue.key(name), &[]).is_ok()
+    }
+
+    /// Returns whether the caller has read access to a stream.
+    #[must_use]
+    pub fn may_read_stream(&self, author: &Author, name: &[u8]) -> bool {
+        self.may_read(author, &Kind::Stream.key(name), &[]).is_ok()
+    }
 }
 
 /// Lookups that check no permissions.
@@ -137,6 +149,11 @@ impl Machine {
     #[doc(hidden)]
     pub fn queues(&self) -> impl Iterator<Item = QueueInfo> {
         self.messaging.queues.describe_all()
+    }
+
+    /// Returns each queue that has discarded messages at the end of their retention period, and their number.
+    pub fn expired_messages(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.messaging.queues.expired()
     }
 
     #[doc(hidden)]
@@ -156,10 +173,14 @@ impl Machine {
         self.messaging.streams.signal(stream)
     }
 
-    /// Returns the Unix time in milliseconds at which the next stream expires. None does while the state is corrupt.
+    /// Returns the Unix time in milliseconds at which a stream or its idempotency keys must next be deleted. None must
+    /// while the state is corrupt.
     #[doc(hidden)]
     pub fn next_stream_expiry(&self) -> Option<u64> {
-        self.messaging.streams.next_expiry().filter(|_| !self.alarms.is_raised(AlarmType::Corrupt))
+        let streams = &self.messaging.streams;
+        let keys = streams.next_key_expiry().filter(|_| self.moment().is_lossless);
+        let next = streams.next_expiry().into_iter().chain(keys).min();
+        next.filter(|_| !self.alarms.is_raised(AlarmType::Corrupt))
     }
 
     /// Returns an access key, if it is still valid.

@@ -28,7 +28,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    fn key(self, name: &[u8]) -> Vec<u8> {
+    pub(super) fn key(self, name: &[u8]) -> Vec<u8> {
         let prefix: &[u8] = match self {
             Self::Queue => b"quorate/queues/",
             Self::Stream => b"quorate/streams/",
@@ -46,6 +46,8 @@ pub(crate) struct Moment {
     pub(crate) clock: u64,
     /// Whether the cluster version is at least 4. Until then, every replica must behave as the release before it.
     pub(crate) is_revised: bool,
+    /// Whether the cluster version is at least 7. Earlier entries replay by the rules that they were applied with.
+    pub(crate) is_lossless: bool,
 }
 
 /// The circumstances of one request. They are equal on all replicas.

@@ -8,6 +8,8 @@ use quorate_coord_api::pb::messaging::{
 
 pub(super) const VISIBILITY_SECONDS: RangeInclusive<u32> = 0..=43_200;
 pub(super) const DELAY_SECONDS: RangeInclusive<u32> = 0..=900;
+const RETENTION_SECONDS: RangeInclusive<u32> = 60..=1_209_600;
+const SQS_RETENTION_SECONDS: u32 = 345_600;
 const MAX_LABELS: usize = 50;
 const MAX_ATTRIBUTES: usize = 10;
 const MAX_ARN_BYTES: usize = 1024;
@@ -49,11 +51,18 @@ pub(super) fn changed(queue: &QueueInfo, change: &QueueChange) -> Result<QueueIn
     if arn.len() > MAX_ARN_BYTES {
         return Err(Code::InvalidSetting.with(format!("an ARN has up to {MAX_ARN_BYTES} bytes")));
     }
+    // Only a client that asks for it gets a queue whose messages expire.
+    let default_retention = if change.sqs_defaults { SQS_RETENTION_SECONDS } else { 0 };
+    let retention_seconds = match new.retention_seconds.or(old.retention_seconds).unwrap_or(default_retention)
+    {
+        0 => Some(0),
+        seconds => number("retention period", |it| it.retention_seconds, seconds, RETENTION_SECONDS)?,
+    };
     let settings = QueueSettings {
         max_bytes: new.max_bytes.or(old.max_bytes).filter(|bytes| *bytes > 0),
         visibility_seconds: number("visibility timeout", |it| it.visibility_seconds, 30, VISIBILITY_SECONDS)?,
         delay_seconds: number("delay", |it| it.delay_seconds, 0, DELAY_SECONDS)?,
-        retention_seconds: number("retention period", |it| it.retention_seconds, 345_600, 60..=1_209_600)?,
+        retention_seconds,
         max_message_bytes: number(
             "maximum message size",
             |it| it.max_message_bytes,
@@ -79,6 +88,16 @@ pub(super) fn changed(queue: &QueueInfo, change: &QueueChange) -> Result<QueueIn
         dead_letter_arn: arn.clone(),
         ..QueueInfo::default()
     })
+}
+
+/// Returns what a change means before cluster version 7, when every queue has a retention period.
+pub(super) fn with_retention(change: &QueueChange) -> Result<QueueChange, Failure> {
+    if change.settings.as_ref().is_some_and(|settings| settings.retention_seconds == Some(0)) {
+        return Err(
+            Code::InvalidSetting.with("a queue needs a retention period until every member is upgraded")
+        );
+    }
+    Ok(QueueChange { sqs_defaults: true, ..change.clone() })
 }
 
 /// Applies changes to labels, and sorts the result by name. A change without a value removes its label.

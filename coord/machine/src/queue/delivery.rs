@@ -6,6 +6,8 @@
 //!                        └──── timeout ends ────┴──► dead-letter queue, after `max_receives`
 //! ```
 //!
+//! If the queue has a retention period, a message that is still ready at its end becomes a dead letter too.
+//!
 //! A delay or timeout of 0 skips its state. A receipt names a message and its receive count, so the next receive
 //! makes it stale. The end of the timeout alone does not.
 
@@ -206,6 +208,25 @@ impl Queues {
         let target = settings.dead_letter_queue();
         let is_exhausted = message.delivery.receives >= settings.max_receives();
         (is_exhausted && self.queues.get(target).is_some()).then_some(target)
+    }
+
+    /// Takes a message whose retention period has ended out of its queue, and returns how many bytes that has copied.
+    ///
+    /// Its sender was told that it is safe, so it becomes a dead letter or is at least counted.
+    pub(super) fn expire(&mut self, name: &str, sequence: u64, at: Moment) -> Result<u64, Failure> {
+        let queue = self.get(name)?;
+        let target = queue.settings().dead_letter_queue().to_owned();
+        if at.is_lossless && self.queues.get(&*target).is_some() {
+            let copied = queue.backlog.get(sequence).map_or(0, |message| message.payload.len());
+            self.transfer(name, sequence, &target, name, at)?;
+            return Ok(copied);
+        }
+
+        self.edit(name, |queue| {
+            queue.totals.expired += u64::from(at.is_lossless);
+            queue.backlog.remove(sequence);
+        })?;
+        Ok(0)
     }
 
     /// Hides a message until `timer` ends. Without a timer, it becomes ready or a dead letter.

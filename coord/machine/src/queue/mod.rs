@@ -135,6 +135,12 @@ impl Queues {
         self.queues.iter().map(|(_, queue)| queue.summarize())
     }
 
+    /// Returns each queue that has discarded messages, and their number.
+    pub(super) fn expired(&self) -> impl Iterator<Item = (&str, u64)> {
+        let all = self.queues.iter().map(|(name, queue)| (&**name, queue.totals.expired));
+        all.filter(|(_, count)| *count > 0)
+    }
+
     pub(super) fn available(&self, name: &str) -> Option<u64> {
         self.queues.get(name).map(|queue| queue.backlog.available() as u64)
     }
@@ -168,7 +174,9 @@ impl Queues {
                 let queue = self.get(name)?;
                 scope.spend(queue.definition_bytes)?;
                 let tags = queue.definition.tags.clone();
-                let annotations = queue.definition.annotations.clone();
+                let mut annotations = queue.definition.annotations.clone();
+                // Stored queues may claim a protection that they have never had.
+                annotations.retain(|annotation| annotation.check_annotation().is_ok());
                 let queues = vec![QueueInfo { tags, annotations, ..queue.summarize() }];
                 Some(QueueResult { queues, ..QueueResult::default() })
             }
@@ -200,6 +208,12 @@ impl Queues {
         let name = &*operation.queue;
         let mut result = QueueResult::default();
         match &operation.action {
+            Some(Action::Create(change)) if !scope.at.is_lossless => {
+                self.create(name, &check::with_retention(change)?, scope)?;
+            }
+            Some(Action::Update(change)) if !scope.at.is_lossless => {
+                self.update(name, &check::with_retention(change)?, scope)?;
+            }
             Some(Action::Create(change)) => self.create(name, change, scope)?,
             Some(Action::Update(change)) => self.update(name, change, scope)?,
             Some(Action::Remove(_)) => {

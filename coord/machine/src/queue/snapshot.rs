@@ -79,7 +79,7 @@ impl Queues {
                 self.edit(&current?, |queue| queue.deduplication.insert(record)).ok()??;
             }
             Record::Totals(totals)
-                if (totals.sent | totals.received | totals.acknowledged) <= u64::MAX / 2 =>
+                if (totals.sent | totals.received | totals.acknowledged | totals.expired) <= u64::MAX / 2 =>
             {
                 self.edit(&current?, |queue| queue.totals = totals).ok()?;
             }
@@ -93,7 +93,8 @@ impl Queues {
 fn is_valid(queue: &QueueInfo) -> bool {
     let QueueInfo { settings, tags, annotations, dead_letter_arn, .. } = queue.clone();
     let blank = QueueInfo { settings: None, tags: Vec::new(), annotations: Vec::new(), ..queue.clone() };
-    let created = check::changed(&blank, &QueueChange { settings, tags, annotations, dead_letter_arn });
+    let change = QueueChange { settings, tags, annotations, dead_letter_arn, sqs_defaults: false };
+    let created = check::changed(&blank, &change);
     check::name(&queue.name).is_ok() && created.as_ref() == Ok(queue)
 }
 

@@ -1,6 +1,6 @@
 //! What ticks do to queues, and when the next one is needed (decision 44).
 //!
-//! A tick is a log entry that advances the replicated clock. It starts and ends timers, deletes ready messages whose
+//! A tick is a log entry that advances the replicated clock. It starts and ends timers, expires ready messages whose
 //! retention period has ended, and forgets old deduplication ids. Its work is bounded, so any of these can be late.
 
 use std::sync::Arc;
@@ -97,7 +97,7 @@ impl Queues {
             }
             self.set_timer(name, sequence, message, timer, to)?;
         } else if let Some((sequence, _)) = queue.retention_end(to).filter(|(_, end)| *end <= to.clock) {
-            self.edit(name, |queue| queue.backlog.remove(sequence))?;
+            copied = self.expire(name, sequence, to)?;
         } else if queue.deduplication.next_expiry().is_some_and(|at| at <= to.clock) {
             self.edit(name, |queue| queue.deduplication.forget_oldest())?;
         } else {
@@ -137,9 +137,10 @@ impl Queue {
 
     /// Returns the oldest ready message, and the clock at which its retention period has certainly ended.
     fn retention_end(&self, at: Moment) -> Option<(u64, u64)> {
+        let seconds = Some(self.settings().retention_seconds()).filter(|seconds| *seconds > 0)?;
         let (sequence, payload) = self.backlog.first_ready()?;
         let enqueued = payload.load::<Enqueued>().enqueued;
-        let end = certainly_after(enqueued, self.settings().retention_seconds());
+        let end = certainly_after(enqueued, seconds);
         // The message may have arrived at the very end of a long tick.
         let margin = if at.is_revised { LONG_MS } else { 0 };
         Some((*sequence, end.saturating_add(margin)))

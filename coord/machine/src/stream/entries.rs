@@ -69,13 +69,14 @@ impl Stream {
             return Err(Code::NoSpace.with(why));
         }
         scope.reserve(growth)?;
+        let at = scope.at;
         Ok(Plan::edit(with_id(id), move |stream| {
             stream.insert(id, payload);
             stream.last_id = id;
             stream.entries_added = stream.entries_added.saturating_add(1);
             stream.remove_oldest(cut);
             if let Some(key) = key {
-                stream.keys.add(Remembered { id, ..key });
+                stream.keys.add(Remembered { id, ..key }, at);
             }
         }))
     }

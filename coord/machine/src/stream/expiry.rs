@@ -1,36 +1,72 @@
-//! Streams that are deleted at a Unix time. The leader proposes their deletion, so all nodes agree on what exists.
+//! Streams and idempotency keys that are deleted at a Unix time. The leader proposes their deletion, so all nodes agree
+//! on what exists.
 
 use std::cmp::Ordering;
 
 use quorate_coord_api::pb::messaging::{Expire, StreamResult};
 
-use super::{Change, Plan, Stream, Streams, counted};
-use crate::{messaging::Scope, tree::Garbage};
+use super::{Change, Name, Plan, Stream, Streams, counted};
+use crate::{
+    messaging::Scope,
+    tree::{Garbage, Tree},
+};
 
-/// How many streams one command deletes.
+/// How many streams one command deletes or visits.
 const MAX_EXPIRED: usize = 100;
+
+/// How many idempotency keys one command deletes.
+const MAX_EXPIRED_KEYS: usize = 1000;
+
+/// The names of streams, by a Unix time in milliseconds. The time 0 stands for never, and is not stored.
+#[derive(Clone, Default, PartialEq, Debug)]
+pub(super) struct Schedule(Tree<(u64, Name), ()>);
+
+impl Schedule {
+    pub(super) fn reschedule(&mut self, name: &[u8], old_ms: u64, new_ms: u64) {
+        if old_ms != new_ms {
+            self.0.remove(&(old_ms, name.into()));
+            if new_ms != 0 {
+                self.0.insert((new_ms, name.into()), ());
+            }
+        }
+    }
+
+    fn next(&self) -> Option<u64> {
+        self.0.first().map(|((time_ms, _), ())| *time_ms)
+    }
+
+    /// Returns a bounded number of the streams whose time has come.
+    fn due(&self, time_ms: u64) -> Vec<Name> {
+        let due = self.0.iter().take_while(|((at, _), ())| *at <= time_ms);
+        due.take(MAX_EXPIRED).map(|((_, name), ())| name.clone()).collect()
+    }
+}
 
 impl Streams {
     pub(crate) fn next_expiry(&self) -> Option<u64> {
-        self.expiries.first().map(|((time_ms, _), ())| *time_ms)
+        self.expiries.next()
+    }
+
+    pub(crate) fn next_key_expiry(&self) -> Option<u64> {
+        self.key_expiries.next()
     }
 
     /// Deletes a bounded number of the streams that have expired by `time_ms`.
     pub(crate) fn expire(&mut self, time_ms: u64, garbage: &mut Garbage) {
-        let due = self.expiries.iter().take_while(|((at, _), ())| *at <= time_ms);
-        let names = due.take(MAX_EXPIRED).map(|((_, name), ())| name.clone());
-        for name in Vec::from_iter(names) {
+        for name in self.expiries.due(time_ms) {
             self.remove(&name, garbage);
         }
     }
 
-    /// Updates the index after a stream's `expires_ms` has changed.
-    pub(super) fn move_expiry(&mut self, name: &[u8], old_ms: u64, new_ms: u64) {
-        if old_ms != new_ms {
-            self.expiries.remove(&(old_ms, name.into()));
-            if new_ms != 0 {
-                self.expiries.insert((new_ms, name.into()), ());
-            }
+    /// Deletes a bounded number of expired idempotency keys. Those of an idle stream would use up the quota for good.
+    pub(crate) fn expire_keys(&mut self, time_ms: u64) {
+        let mut left = MAX_EXPIRED_KEYS;
+        for name in self.key_expiries.due(time_ms) {
+            self.edit(&name, |stream| {
+                let count = stream.keys.expired(time_ms).take(left).count();
+                stream.keys.forget_oldest(count);
+                left -= count;
+            });
         }
     }
 }

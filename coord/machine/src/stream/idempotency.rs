@@ -1,4 +1,7 @@
 //! Remembers the keys of recent appends, so that a producer can safely repeat one.
+//!
+//! Every key is kept for the stream's whole period. Redis keeps only a producer's last `settings.keys`, so a longer
+//! pipeline that is sent again evicts each key just before it is needed. Here the quota bounds their memory instead.
 
 use std::ops::Bound::Included;
 
@@ -8,7 +11,10 @@ use quorate_coord_api::pb::messaging::{
 };
 
 use super::{Id, Name, Plan, check_name, pack, unpack};
-use crate::tree::{Garbage, Tree};
+use crate::{
+    messaging::Moment,
+    tree::{Garbage, Tree},
+};
 
 const DEFAULT: IdempotencySettings = IdempotencySettings { seconds: 100, keys: 100 };
 const MAX: IdempotencySettings = IdempotencySettings { seconds: 86_400, keys: 10_000 };
@@ -16,14 +22,16 @@ const MAX: IdempotencySettings = IdempotencySettings { seconds: 86_400, keys: 10
 /// What a key counts against the quota besides its text and its producer's name.
 const KEY_BYTES: u64 = 256;
 
-/// The keys of one stream. Expired keys are ignored, and the next appends and trims delete them.
+/// How long an expired key waits at least for an append to delete it, before the leader spends a command on that.
+const SWEEP_DELAY_MS: u64 = 10_000;
+
+/// The keys of one stream. Expired keys are ignored, and the next appends and trims delete them, or else the leader.
 ///
 /// # Invariants
 /// - `by_key` and `by_producer` index exactly the keys in `by_age`, `producers` counts their distinct producers, and
 ///   `bytes` is their size. Only [`Keys::insert`] and [`Keys::forget`] change these.
 /// - Serial numbers are in `1..=added`.
-/// - A producer has each key once, and at most `settings.keys` in all. [`Keys::add`] evicts to keep it so, and a
-///   change of the settings drops all keys.
+/// - A producer has each key once.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Keys {
     settings: IdempotencySettings,
@@ -101,7 +109,7 @@ impl Keys {
         IdempotencyInfo { settings: Some(settings), producers, keys, added, duplicates }
     }
 
-    pub(super) fn configure(&self, change: IdempotencySettings) -> Result<Plan, Failure> {
+    pub(super) fn configure(&self, change: IdempotencySettings, at: Moment) -> Result<Plan, Failure> {
         let or = |new, old| if new == 0 { old } else { new };
         let seconds = or(change.seconds, self.settings.seconds);
         let keys = or(change.keys, self.settings.keys);
@@ -110,7 +118,13 @@ impl Keys {
             let IdempotencySettings { seconds, keys } = MAX;
             Code::InvalidSetting.with(format!("the limits are {seconds} seconds and {keys} keys"))
         })?;
-        let plan = Plan::edit(StreamResult::default(), move |stream| stream.keys = empty);
+        let plan = Plan::edit(StreamResult::default(), move |stream| {
+            if at.is_lossless {
+                stream.keys.settings = settings;
+            } else {
+                stream.keys = empty;
+            }
+        });
         Ok(plan.only_if(settings != self.settings))
     }
 
@@ -126,6 +140,14 @@ impl Keys {
         self.by_age.iter().map(|(_, key)| key).take_while(move |key| self.is_expired(key, now_ms))
     }
 
+    /// Returns when the leader deletes the oldest key, or 0 if there is none. The time is rounded up, so that appends
+    /// seldom change it.
+    pub(super) fn sweep_ms(&self) -> u64 {
+        let Some((_, oldest)) = self.by_age.first() else { return 0 };
+        let expires_ms = oldest.added_ms.saturating_add(u64::from(self.settings.seconds) * 1000);
+        (expires_ms / SWEEP_DELAY_MS + 2).saturating_mul(SWEEP_DELAY_MS)
+    }
+
     fn is_expired(&self, key: &Remembered, now_ms: u64) -> bool {
         now_ms.saturating_sub(key.added_ms) > u64::from(self.settings.seconds) * 1000
     }
@@ -134,12 +156,13 @@ impl Keys {
         self.duplicates = self.duplicates.saturating_add(1);
     }
 
-    /// Remembers a key that [`Keys::find`] did not find. If its producer is at the limit, evicts that one's oldest key.
-    pub(super) fn add(&mut self, key: Remembered) {
+    /// Remembers a key that [`Keys::find`] did not find.
+    pub(super) fn add(&mut self, key: Remembered, at: Moment) {
         if let Some(&expired) = self.by_key.get(&key.name()) {
             self.forget(expired);
         }
-        if self.is_full(&key.producer)
+        if !at.is_lossless
+            && self.count(&key.producer) >= self.settings.keys as usize
             && let Some(&((_, oldest), ())) =
                 self.by_producer.ascending(Included(&(key.producer.clone(), 0))).next()
         {
@@ -179,10 +202,6 @@ impl Keys {
         rank(u64::MAX) - rank(0)
     }
 
-    fn is_full(&self, producer: &Name) -> bool {
-        self.count(producer) >= self.settings.keys as usize
-    }
-
     pub(super) fn records(&self) -> impl Iterator<Item = IdempotencyRecord> {
         self.by_age.iter().map(|(serial, key)| IdempotencyRecord {
             serial: *serial,
@@ -206,8 +225,7 @@ impl Keys {
         let key = Remembered { id: pack(record.id?), ..key };
         let is_valid = (1..=self.added).contains(&record.serial)
             && self.by_age.rank(&record.serial) == self.by_age.len()
-            && self.by_key.get(&key.name()).is_none()
-            && !self.is_full(&key.producer);
+            && self.by_key.get(&key.name()).is_none();
         is_valid.then(|| self.insert(record.serial, key))
     }
 }

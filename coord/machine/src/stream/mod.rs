@@ -31,6 +31,7 @@ use super::{
     tree::{Garbage, Tree},
 };
 pub use cursor::EntryCursor;
+use expiry::Schedule;
 use group::Group;
 use idempotency::Keys;
 
@@ -55,7 +56,8 @@ type Name = Arc<[u8]>;
 /// All streams. Cloning takes constant time.
 ///
 /// # Invariants
-/// - `by_serial` has every stream, and `expiries` exactly those whose `expires_ms` is not 0.
+/// - `by_serial` has every stream, `expiries` exactly those whose `expires_ms` is not 0, and `key_expiries` exactly those
+///   that have idempotency keys.
 /// - `bytes`, `delivery_bytes` and `contents` are the sums of the streams' sizes, delivery sizes and hashes.
 /// - In every stream, `1 <= serial <= signal <= last_signal`. [`Streams::next_signal`] issues each number once.
 ///
@@ -67,7 +69,9 @@ pub(super) struct Streams {
     /// The order of creation, which gives scans a stable numeric cursor.
     by_serial: Tree<u64, Name>,
     /// The streams that expire, by Unix time in milliseconds.
-    expiries: Tree<(u64, Name), ()>,
+    expiries: Schedule,
+    /// The streams that have idempotency keys, by [`Keys::sweep_ms`].
+    key_expiries: Schedule,
     /// Shared by all streams, so that a recreated stream repeats no signal.
     last_signal: u64,
     bytes: u64,
@@ -280,7 +284,7 @@ impl Streams {
                 Plan::edit(StreamResult::default(), move |stream| stream.max_bytes = bytes)
             }
             Action::SetLastId(it) => stream()?.set_last_id(it)?,
-            Action::Configure(it) => stream()?.keys.configure(*it)?,
+            Action::Configure(it) => stream()?.keys.configure(*it, scope.at)?,
             Action::Remove(_) => {
                 Plan { result: counted(found.into()), change: found.then_some(Change::Remove) }
             }
@@ -312,13 +316,13 @@ impl Streams {
         MIN_DELIVERY_BYTES.max(other_bytes).saturating_sub(self.delivery_bytes)
     }
 
-    /// Adds a stream that has no groups yet. Its name and serial number must not be in use.
+    /// Adds a stream that has no groups or idempotency keys yet. Its name and serial number must not be in use.
     fn insert(&mut self, name: &[u8], stream: Stream) {
         let name = Name::from(name);
         self.bytes += stream.bytes(&name);
         self.contents.add(stream.hash(&name));
         self.by_serial.insert(stream.serial, name.clone());
-        self.move_expiry(&name, 0, stream.expires_ms);
+        self.expiries.reschedule(&name, 0, stream.expires_ms);
         self.streams.insert(name, Arc::new(stream));
     }
 
@@ -328,26 +332,28 @@ impl Streams {
             self.bytes -= stream.bytes(name);
             self.delivery_bytes -= stream.delivery_bytes;
             self.by_serial.remove(&stream.serial);
-            self.move_expiry(name, stream.expires_ms, 0);
+            self.expiries.reschedule(name, stream.expires_ms, 0);
+            self.key_expiries.reschedule(name, stream.keys.sweep_ms(), 0);
             garbage.keep(&stream.entries);
             stream.keys.discard(garbage);
             stream.groups.iter().for_each(|(_, group)| group.discard(garbage));
         }
     }
 
-    /// Changes a stream, if it exists, and keeps the total sizes, the hash and `expiries` up to date.
+    /// Changes a stream, if it exists, and keeps the total sizes, the hash and the schedules up to date.
     fn edit<T>(&mut self, name: &[u8], change: impl FnOnce(&mut Stream) -> T) -> Option<T> {
         let stream = Arc::make_mut(self.streams.get_mut(name)?);
         self.bytes -= stream.bytes(name);
         self.delivery_bytes -= stream.delivery_bytes;
         let old_expires_ms = stream.expires_ms;
+        let old_sweep_ms = stream.keys.sweep_ms();
         self.contents.subtract(stream.hash(name));
         let result = change(stream);
         self.contents.add(stream.hash(name));
         self.bytes += stream.bytes(name);
         self.delivery_bytes += stream.delivery_bytes;
-        let expires_ms = stream.expires_ms;
-        self.move_expiry(name, old_expires_ms, expires_ms);
+        self.expiries.reschedule(name, old_expires_ms, stream.expires_ms);
+        self.key_expiries.reschedule(name, old_sweep_ms, stream.keys.sweep_ms());
         Some(result)
     }
 

@@ -160,6 +160,7 @@ fn describe_auth(change: &Change) -> String {
         Change::RoleDelete(it) => ("role delete", &it.role),
         Change::RoleGrantPermission(it) => ("role grant-permission", &it.name),
         Change::RoleRevokePermission(it) => ("role revoke-permission", &it.role),
+        Change::LogOut(it) => ("log out", &it.name),
     };
     format!("{action} {}", escape(name))
 }

@@ -57,7 +57,7 @@ pub(super) fn read(database: &mut Database<impl Read + Seek>, token_key: TokenKe
         granted.retain(|name| name == "root" || exists(name));
         granted.sort();
         granted.dedup();
-        users.push(UserState { name, password, no_password, roles: granted, since });
+        users.push(UserState { name, password, no_password, roles: granted, since, logouts: 0 });
         Ok(())
     })?;
     let changes = if users.is_empty() { revision } else { since }.saturating_sub(1);

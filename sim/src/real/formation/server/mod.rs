@@ -29,7 +29,7 @@ mod watches;
 
 use std::sync::Arc;
 
-use futures_util::{FutureExt as _, future::join};
+use futures_util::{FutureExt as _, future::join3};
 use quorate_coord_api::support::system;
 use tokio::task::JoinHandle;
 
@@ -91,7 +91,8 @@ async fn play(run: Arc<Run>, plan: Plan, settings: Settings) {
     world.within_patience("an alarm remains", admin::make_room(&users)).await;
     wind_down(&users, clients).await;
     if users.rng().chance(0.03) {
-        join(queues::check_deduplication(&users), streams::check_idempotency(&users)).await;
+        let retention = queues::check_retention(&users);
+        join3(queues::check_deduplication(&users), retention, streams::check_idempotency(&users)).await;
     }
     if users.rng().chance(0.2) {
         users.finish("the check of a lease", attachments::check_new_leader(&users).map(drop)).await;

@@ -240,3 +240,31 @@ pub(super) async fn check_deduplication(users: &Users) {
         format!("a duplicate has the ids {ids:?}")
     });
 }
+
+/// Checks that a message that nobody receives stays, becomes a dead letter, or is counted.
+pub(super) async fn check_retention(users: &Users) {
+    let client = users.client();
+    let brief = QueueSettings::new().retention(Duration::from_secs(60));
+    let queues = [
+        (client.queue("dead"), QueueSettings::new()),
+        (client.queue("forwarding"), brief.clone().dead_letters("dead", 10)),
+        (client.queue("discarding"), brief),
+    ];
+    let mut sent = Vec::new();
+    for (queue, settings) in &queues {
+        users.insist("create queue", || queue.create(settings.clone())).await;
+        // A send that is repeated may add its message twice.
+        users.insist("send", || queue.send("unread")).await;
+        sent.push(users.insist("info", || queue.info()).await.ready);
+    }
+
+    sleep(100_000_000).await;
+    let mut found = Vec::new();
+    for (queue, _) in &queues {
+        let info = users.insist("info", || queue.info()).await;
+        found.push((info.ready, info.expired));
+    }
+    users.require("queue", found == [(sent[0] + sent[1], 0), (0, 0), (0, sent[2])], || {
+        format!("of {sent:?} messages, {found:?} are ready and expired")
+    });
+}

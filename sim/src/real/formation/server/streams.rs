@@ -205,21 +205,34 @@ async fn check_claims(users: &Users, pending: BTreeSet<EntryId>) {
     }
 }
 
-/// Checks that an idempotency key is remembered for 100 seconds, and then forgotten.
+/// Checks that idempotency keys are remembered for 100 seconds, however many there are, and then forgotten.
 pub(super) async fn check_idempotency(users: &Users) {
-    let append = pb::Append {
-        fields: vec![pb::Field::default()],
-        producer: "producer".into(),
-        idempotency_key: "key".into(),
-        ..Default::default()
+    let count = if users.settings.is_cramped() { 1 } else { users.rng().pick(&[1, 101, 500]) };
+    let append = |key: u32| {
+        Action::Append(pb::Append {
+            fields: vec![pb::Field::default()],
+            producer: "producer".into(),
+            idempotency_key: key.to_string().into(),
+            ..Default::default()
+        })
     };
     let mut ids = Vec::new();
     for pause in [0, 80_000_000, 30_000_000] {
         sleep(pause).await;
-        ids.push(execute(users, "idempotent", Action::Append(append.clone())).await.id);
+        let results = execute_all(users, "idempotent", (0..count).map(append)).await;
+        ids.push(Vec::from_iter(
+            results.into_iter().map(|result| result.id.map(|id| EntryId::new(id.ms, id.sequence))),
+        ));
     }
-    users.require("stream", ids[0] == ids[1] && ids[1] != ids[2], || {
-        format!("a duplicate has the ids {ids:?}")
+    users.require("stream", ids[0] == ids[1] && ids[1].last() < ids[2].first(), || {
+        format!("repeated appends have the ids {ids:?}")
+    });
+
+    // No append deletes the last keys, so the leader must.
+    sleep(130_000_000).await;
+    let info = execute(users, "idempotent", Action::Describe(pb::Empty {})).await.streams.remove(0);
+    users.require("stream", info.idempotency.is_some_and(|it| it.keys == 0), || {
+        format!("expired keys remain: {:?}", info.idempotency)
     });
 }
 
@@ -250,18 +263,25 @@ pub(super) async fn check_slow_clock(users: &Users, world: &World, slot: usize) 
 
 /// Performs an operation for which the client has no method.
 async fn execute(users: &Users, stream: &'static str, action: Action) -> pb::StreamResult {
-    let target = Target::Stream(pb::StreamOperation { stream: stream.into(), action: Some(action) });
-    let request =
-        pb::ExecuteRequest { operations: vec![pb::Operation { target: Some(target) }], ..Default::default() };
+    execute_all(users, stream, [action]).await.remove(0)
+}
+
+/// Performs such operations in one request.
+async fn execute_all(
+    users: &Users,
+    stream: &'static str,
+    actions: impl IntoIterator<Item = Action>,
+) -> Vec<pb::StreamResult> {
+    let operation = |action| pb::Operation {
+        target: Some(Target::Stream(pb::StreamOperation { stream: stream.into(), action: Some(action) })),
+    };
+    let operations = actions.into_iter().map(operation).collect();
+    let request = pb::ExecuteRequest { operations, ..Default::default() };
     let client = users.client();
-    match users
-        .insist("execute", || client.run(request.clone()))
-        .await
-        .outcomes
-        .pop()
-        .and_then(|it| it.result)
-    {
+    let response = users.insist("execute", || client.run(request.clone())).await;
+    let result = |outcome: pb::Outcome| match outcome.result {
         Some(outcome::Result::Stream(result)) => result,
         other => panic!("{request:?} has the result {other:?}"),
-    }
+    };
+    response.outcomes.into_iter().map(result).collect()
 }
