@@ -7,7 +7,8 @@ use quorate_coord_api::support::endpoint::Parts;
 use super::Error;
 
 /// The client address of a node: `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. Without a scheme,
-/// TLS is used if the client has a [`Tls`](super::Tls) configuration.
+/// TLS is used if the client has a [`Tls`](super::Tls) configuration or an `https://` endpoint. A client uses TLS for all
+/// of its endpoints, or for none.
 ///
 /// Parsing ignores surrounding whitespace, trailing slashes and the case of the scheme.
 ///

@@ -81,6 +81,12 @@ pub(super) struct Connection {
 
 impl Node {
     pub(super) fn new(endpoint: Endpoint, options: &Options) -> Result<Self> {
+        if options.tls.is_some() && !endpoint.is_tls() {
+            return Err(Error::Configuration(format!(
+                "{endpoint} has no TLS, but a certificate or another endpoint asks for it: use https://"
+            )));
+        }
+
         let wrong = |error: &dyn std::error::Error| {
             Error::Configuration(format!("{endpoint}: {}", explain(&root(error))))
         };

@@ -63,7 +63,11 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    pub(super) fn new(options: Options, endpoints: Vec<Endpoint>) -> Result<Self> {
+    pub(super) fn new(mut options: Options, endpoints: Vec<Endpoint>) -> Result<Self> {
+        // A login is sent to every node, so TLS protects it only if all connections have TLS.
+        if endpoints.iter().any(Endpoint::is_tls) {
+            options.tls.get_or_insert_default();
+        }
         let login = options.user.clone().map(|user| Arc::new(Login::new(user)));
         let nodes = Self {
             options,
@@ -498,10 +502,10 @@ mod tests {
 
     #[tokio::test]
     async fn tls_applies_to_endpoints_without_a_scheme() {
-        let endpoints: [Endpoint; 2] = ["a:1", "http://b:1"].map(|text| text.parse().unwrap());
+        let endpoints: [Endpoint; 2] = ["a:1", "https://b:1"].map(|text| text.parse().unwrap());
         let client = Options::new().tls(crate::Tls::new()).connect_lazy(endpoints).unwrap();
         let shown: Vec<String> = client.endpoints().iter().map(ToString::to_string).collect();
-        assert_eq!(shown, ["https://a:1", "http://b:1"]);
+        assert_eq!(shown, ["https://a:1", "https://b:1"]);
     }
 
     #[test]

@@ -122,7 +122,7 @@ impl Options {
         self
     }
 
-    /// Enables TLS for all endpoints except those with the scheme `http://`.
+    /// Enables TLS for all endpoints, as one with the scheme `https://` does. The scheme `http://` is then refused.
     #[must_use]
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = Some(tls);

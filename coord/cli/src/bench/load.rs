@@ -134,7 +134,7 @@ impl Connection {
         executor: &ConnectionExecutor,
     ) -> Result<(Self, Option<BoxFuture<'static, ()>>)> {
         let endpoint = endpoint(common, n)?;
-        if common.uses_tls(endpoint) || common.user.is_some() || matches!(work, Work::Lock { .. }) {
+        if common.uses_tls() || common.user.is_some() || matches!(work, Work::Lock { .. }) {
             return Ok((Self { client: connect(options, common, n).await?, wire: None }, None));
         }
         let connected = timeout(CONNECT, wire::connect(endpoint, common.timeout, executor)).await;

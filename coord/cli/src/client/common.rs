@@ -105,17 +105,16 @@ impl Common {
         Ok(options)
     }
 
-    /// Returns whether connections to `endpoint` use TLS.
-    pub(crate) fn uses_tls(&self, endpoint: &Endpoint) -> bool {
-        endpoint.clone().decided(self.cacert.is_some() || self.cert.is_some()).is_tls()
+    /// Returns whether connections use TLS.
+    pub(crate) fn uses_tls(&self) -> bool {
+        self.cacert.is_some() || self.cert.is_some() || self.endpoints().any(Endpoint::is_tls)
     }
 
-    /// Returns the TLS settings. With `None`, only `https://` endpoints use TLS.
+    /// Returns the TLS settings. With `None`, the endpoints' schemes decide.
     fn tls(&self) -> Result<Option<Tls>> {
-        let is_used = self.endpoints().any(|endpoint| self.uses_tls(endpoint));
         let pem = |flag: &str, file: &Path, kind: &str| {
             let pem = read_pem(file).context(format_args!("{flag}: can't read {}", file.display()))?;
-            if is_used && !pem.contains(&format!("{}-----", kind.to_ascii_uppercase())) {
+            if !pem.contains(&format!("{}-----", kind.to_ascii_uppercase())) {
                 return Err(Failure::new(format!("{flag}: {} holds no {kind} in PEM form", file.display())));
             }
             Ok(pem)
@@ -128,9 +127,7 @@ impl Common {
             let files = format!("--cert {} with --key {}", cert.display(), key.display());
             let (cert, key) = (pem("--cert", cert, "certificate")?, pem("--key", key, "private key")?);
             let identified = tls.unwrap_or_default().identity(cert, key);
-            if is_used {
-                identified.check_identity().context(files)?;
-            }
+            identified.check_identity().context(files)?;
             tls = Some(identified);
         }
         Ok(tls)

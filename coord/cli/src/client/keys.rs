@@ -9,22 +9,28 @@ use quorate_coord_client::Get;
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub(crate) struct Keys {
     /// Key, or start of the range
-    key: OsString,
+    #[arg(required_unless_present = "all")]
+    key: Option<OsString>,
     /// End of the range (exclusive)
     #[arg(conflicts_with_all = ["prefix", "from_key"])]
     range_end: Option<OsString>,
-    /// Select all keys with this prefix ("" for all keys)
+    /// Select all keys with this prefix
     #[arg(long)]
     prefix: bool,
     /// Select all keys from this key onward
     #[arg(long, conflicts_with = "prefix")]
     from_key: bool,
+    /// Select all keys
+    #[arg(long, conflicts_with_all = ["key", "prefix", "from_key"])]
+    all: bool,
 }
 
 impl Keys {
-    /// Returns etcd's `key` and `range_end`.
+    /// Returns etcd's `key` and `range_end`. A range from an empty key starts at the first key.
     pub(crate) fn range(self) -> (Bytes, Bytes) {
-        let key = self.key.into_vec();
+        let Some(key) = self.key.map(OsString::into_vec) else {
+            return (Get::all().key, Get::all().range_end);
+        };
         let keys = match self.range_end {
             Some(end) => Get::range(key, end.into_vec()),
             None if self.prefix => Get::prefix(key),
@@ -32,6 +38,17 @@ impl Keys {
             None => Get::key(key),
         };
         (keys.key, keys.range_end)
+    }
+
+    /// Like [`Keys::range`], for a command that deletes the keys or opens them to others. An empty key is refused,
+    /// because that is what a shell makes of an unset variable.
+    pub(crate) fn explicit_range(self) -> Result<(Bytes, Bytes), &'static str> {
+        if self.key.as_ref().is_some_and(|key| key.is_empty()) {
+            return Err(
+                "the key is empty, so nothing was changed: is a variable unset? To select all keys, use --all",
+            );
+        }
+        Ok(self.range())
     }
 }
 

@@ -33,7 +33,7 @@ Examples:
   quorate get greeting
   quorate get user/ --prefix --limit 10
   quorate get a c                          from a up to, but not including, c
-  quorate get '' --prefix --count-only     count all keys
+  quorate get --all --count-only           count all keys
   quorate get greeting --rev 7             read at revision 7
   quorate get greeting --serializable      local read, which may be stale
   quorate get greeting --json | jq -r '.kvs[0].value'";
@@ -44,6 +44,7 @@ Prints the number of deleted keys.
 Examples:
   quorate del greeting
   quorate del user/ --prefix
+  quorate del --all                        delete every key; an empty prefix is refused
   quorate del --prev-kv greeting           also print the deleted key and value";
 
 const TXN: &str = "\
@@ -168,7 +169,8 @@ impl DelCommand {
     /// Deletes the keys.
     pub(crate) async fn run(self) -> Result {
         let Self { del, common } = self;
-        let answer = common.client()?.run(del.request()).await?;
+        let request = del.request().map_err(Failure::usage)?;
+        let answer = common.client()?.run(request).await?;
         print(common.json, &answer, output::deleted_json, output::write_deleted)
     }
 }

@@ -65,7 +65,7 @@ impl MoveLeaderCommand {
         let leader = client.run(StatusRequest {}).await?.leader;
         let leader = members.iter().find(|member| member.id == leader);
         let leader = leader.ok_or_else(|| Failure::new("there is no leader now; try again"))?;
-        let client = client.only(&nodes::endpoint(leader)?)?;
+        let client = client.only(&nodes::endpoint(&client, leader)?)?;
         let answer = client.run(MoveLeaderRequest { target_id: target.id }).await?;
         output::done(common.json, answer.header.as_ref())
     }

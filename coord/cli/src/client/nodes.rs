@@ -30,7 +30,7 @@ pub(crate) async fn locate(
 ) -> Result<(Vec<Result<Answer>>, Vec<Answer>)> {
     let mut all = client.endpoints();
     let given = all.len();
-    for endpoint in list.members.iter().filter_map(|member| endpoint(member).ok()) {
+    for endpoint in list.members.iter().filter_map(|member| endpoint(client, member).ok()) {
         if !all.contains(&endpoint) {
             all.push(endpoint);
         }
@@ -43,7 +43,7 @@ pub(crate) async fn locate(
                 answer.clone().and_then(|it| check_sender(it.status.header, cluster, member.id).map(|()| it));
             (at.clone(), checked)
         };
-        let own = endpoint(member).map(|own| answers.iter().find(|(at, _)| *at == own).map(check));
+        let own = endpoint(client, member).map(|own| answers.iter().find(|(at, _)| *at == own).map(check));
         let own = own.and_then(|own| own.ok_or_else(|| Failure::new("the request was cancelled")));
         if own.as_ref().is_ok_and(|(_, answer)| answer.is_ok()) {
             return own;
@@ -79,13 +79,17 @@ pub(crate) async fn members(client: &Client) -> Result<MemberListResponse> {
     Ok(client.run(MemberListRequest { linearizable: false }).await?)
 }
 
-/// Returns a member's client endpoint.
-pub(crate) fn endpoint(member: &Member) -> Result<Endpoint> {
-    let url = member
-        .client_ur_ls
-        .first()
-        .ok_or_else(|| Failure::new(format!("member {} has no client URL: use --endpoints", member.id)))?;
-    url.parse().context(format_args!("the client URL of member {}", member.id))
+/// Returns the first of a member's client URLs that the client can use: with TLS, one that has TLS.
+pub(crate) fn endpoint(client: &Client, member: &Member) -> Result<Endpoint> {
+    let mut found = Err(Failure::new(format!("member {} has no client URL: use --endpoints", member.id)));
+    for url in &member.client_ur_ls {
+        let usable = url.parse().and_then(|endpoint: Endpoint| client.only(&endpoint).map(|_| endpoint));
+        found = usable.context(format_args!("the client URL of member {}", member.id));
+        if found.is_ok() {
+            break;
+        }
+    }
+    found
 }
 
 /// Sends `request` to all nodes concurrently. Returns the responses in the order of `nodes`.

@@ -163,9 +163,9 @@ impl GetArgs {
 
 impl DelArgs {
     /// Builds the request.
-    pub(crate) fn request(self) -> Delete {
-        let (key, range_end) = self.keys.range();
-        Delete { key, range_end, prev_kv: self.prev_kv }
+    pub(crate) fn request(self) -> Result<Delete, &'static str> {
+        let (key, range_end) = self.keys.explicit_range()?;
+        Ok(Delete { key, range_end, prev_kv: self.prev_kv })
     }
 }
 

@@ -129,7 +129,7 @@ fn operation(line: &str) -> Result<RequestOp, String> {
     let request = match parsed {
         Operation::Put(put) => Request::RequestPut(put.request()),
         Operation::Get(get) => Request::RequestRange(get.request()),
-        Operation::Del(del) => Request::RequestDeleteRange(del.request()),
+        Operation::Del(del) => Request::RequestDeleteRange(del.request()?),
     };
     Ok(RequestOp { request: Some(request) })
 }

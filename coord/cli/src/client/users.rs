@@ -20,7 +20,7 @@ use super::{
     output::{self, done, header_json, with_bytes},
     password,
 };
-use crate::{Result, escape::escape};
+use crate::{Failure, Result, escape::escape};
 
 const AUTH: &str = "\
 After `enable`, every request must come from a user with permission for it. First
@@ -256,7 +256,7 @@ impl RoleCommand {
                 return list(json, answer.header.as_ref(), "roles", &answer.roles);
             }
             Role::GrantPermission { role, may, keys } => {
-                let (key, range_end) = keys.range();
+                let (key, range_end) = keys.explicit_range().map_err(Failure::usage)?;
                 let perm_type = match may {
                     Access::Read => permission::Type::Read,
                     Access::Write => permission::Type::Write,
@@ -298,7 +298,7 @@ fn keys(perm: &Permission) -> String {
     let [key, end] = [&perm.key, &perm.range_end].map(escape);
     match &perm.range_end[..] {
         [] => key,
-        [0] if perm.key[..] == [0] => "'' --prefix".to_owned(),
+        [0] if perm.key[..] == [0] => "--all".to_owned(),
         [0] => format!("{key} --from-key"),
         _ if end_of_prefix(&perm.key) == perm.range_end => format!("{key} --prefix"),
         _ => format!("{key} {end}"),
@@ -316,7 +316,7 @@ mod tests {
         for (request, shown) in [
             (Get::key("a"), "a"),
             (Get::prefix("a/"), "a/ --prefix"),
-            (Get::prefix(""), "'' --prefix"),
+            (Get::prefix(""), "--all"),
             (Get::from_key("a"), "a --from-key"),
             (Get::range("a", "c"), "a c"),
         ] {

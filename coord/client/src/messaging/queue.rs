@@ -195,13 +195,16 @@ impl QueueSettings {
         Self(pb::QueueSettings { delay_seconds: Some(seconds(delay)), ..self.0 })
     }
 
-    /// Sets when a message is discarded: after 1 minute to 14 days, by default 4 days.
+    /// Sets when a waiting message expires: after 1 minute to 14 days. Zero, the default, means never.
+    ///
+    /// An expired message moves to the dead-letter queue. Without one it is discarded, and counted in
+    /// [`QueueInfo::expired`].
     pub fn retention(self, period: Duration) -> Self {
         Self(pb::QueueSettings { retention_seconds: Some(seconds(period)), ..self.0 })
     }
 
-    /// Moves a message to `queue` once it has been received `max_receives` times and not acknowledged. That
-    /// queue must exist. An empty name turns this off.
+    /// Moves a message to `queue` once it has been received `max_receives` times and not acknowledged, or has
+    /// expired. That queue must exist. An empty name turns this off.
     pub fn dead_letters(self, queue: impl Into<String>, max_receives: u32) -> Self {
         let (dead_letter_queue, max_receives) = (Some(queue.into()), Some(max_receives));
         Self(pb::QueueSettings { dead_letter_queue, max_receives, ..self.0 })
@@ -241,9 +244,11 @@ pub struct QueueInfo {
     pub visibility: Duration,
     /// How long a new message is hidden.
     pub delay: Duration,
-    /// How long a message is kept.
+    /// How long a message may wait before it expires. Zero means that it never does.
     pub retention: Duration,
-    /// The queue that takes messages after `max_receives` receives.
+    /// How many messages have expired and were discarded, for lack of a dead-letter queue.
+    pub expired: u64,
+    /// The queue that takes messages after `max_receives` receives, or when they expire.
     pub dead_letter_queue: Option<String>,
     /// How often a message is delivered before it moves to the dead-letter queue, if there is one.
     pub max_receives: u32,
@@ -267,6 +272,7 @@ impl QueueInfo {
             visibility: duration(settings.visibility_seconds()),
             delay: duration(settings.delay_seconds()),
             retention: duration(settings.retention_seconds()),
+            expired: info.totals.map_or(0, |totals| totals.expired),
             max_receives: settings.max_receives(),
             content_deduplication: settings.content_deduplication(),
             dead_letter_queue: settings.dead_letter_queue.filter(|name| !name.is_empty()),

@@ -18,7 +18,8 @@ use crate::{
 
 const EXAMPLES: &str = "\
 A received message is hidden from other consumers for the visibility timeout. It is
-delivered again unless it is acknowledged. SQS clients use the same queues.
+delivered again unless it is acknowledged, and kept until then. SQS clients use the
+same queues.
 
 Examples:
   quorate queue create jobs
@@ -43,7 +44,9 @@ pub(crate) struct QueueCommand {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Create a queue, unless it exists with the same settings
-    Create(CreateArgs),
+    Create(SettingsArgs),
+    /// Change the given settings of a queue, and keep the others
+    Update(SettingsArgs),
     /// List queues with their message counts
     List {
         /// List only names with this prefix
@@ -103,7 +106,7 @@ enum Action {
 }
 
 #[derive(Debug, clap::Args)]
-struct CreateArgs {
+struct SettingsArgs {
     /// Up to 80 letters, digits, hyphens and underscores; the suffix .fifo makes a FIFO queue
     name: String,
     /// How long a received message is hidden [default: 30]
@@ -112,10 +115,10 @@ struct CreateArgs {
     /// How long a new message is hidden [default: 0]
     #[arg(long, value_name = "SECONDS", value_parser = duration)]
     delay: Option<Duration>,
-    /// How long a message is kept [default: 4d]
+    /// How long a message may wait before it becomes a dead letter or is discarded; 0 is unlimited [default: 0]
     #[arg(long, value_name = "SECONDS", value_parser = duration)]
     retention: Option<Duration>,
-    /// Existing queue that takes the messages that fail repeatedly
+    /// Existing queue that takes the messages that fail repeatedly or expire
     #[arg(long, value_name = "QUEUE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     dead_letter_queue: Option<String>,
     /// How often a message is delivered before it becomes a dead letter
@@ -179,6 +182,7 @@ impl QueueCommand {
         let (client, json) = (self.common.client()?, self.common.json);
         match self.what {
             Action::Create(args) => client.queue(&args.name).create(args.settings()).await?,
+            Action::Update(args) => client.queue(&args.name).update(args.settings()).await?,
             Action::Ack { name, receipt } => {
                 client.queue(name).acknowledge(quorate_coord_api::support::input::trim(&receipt)).await?;
             }
@@ -210,7 +214,7 @@ impl QueueCommand {
     }
 }
 
-impl CreateArgs {
+impl SettingsArgs {
     fn settings(&self) -> QueueSettings {
         let mut settings = QueueSettings::new();
         if let Some(timeout) = self.visibility {

@@ -48,7 +48,11 @@ pub(super) fn queue(queue: &QueueInfo) -> String {
         ("size limit", queue.max_bytes.map_or_else(none, size)),
         ("visibility", duration(queue.visibility)),
         ("delay", duration(queue.delay)),
-        ("retention", duration(queue.retention)),
+        (
+            "retention",
+            if queue.retention.is_zero() { "unlimited".to_owned() } else { duration(queue.retention) },
+        ),
+        ("expired and discarded", queue.expired.to_string()),
         ("dead letters", queue.dead_letter_queue.as_ref().map_or_else(none, dead_letters)),
         ("content deduplication", if queue.content_deduplication { "on" } else { "off" }.to_owned()),
     ])
@@ -66,6 +70,7 @@ pub(crate) fn queue_json(queue: &QueueInfo) -> Value {
         "visibility_seconds": queue.visibility.as_secs(),
         "delay_seconds": queue.delay.as_secs(),
         "retention_seconds": queue.retention.as_secs(),
+        "expired": queue.expired,
         "dead_letter_queue": queue.dead_letter_queue,
         "max_receives": queue.max_receives,
         "content_deduplication": queue.content_deduplication,
