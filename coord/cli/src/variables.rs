@@ -27,6 +27,9 @@ const CA_WORDS: [&str; 5] = ["CA", "CAFILE", "CACERT", "TRUSTED", "MTLS"];
 /// Words that ask for restrictions which certificates alone do not give.
 const RESTRICTION_WORDS: [&str; 3] = ["CRL", "CIPHER", "CIPHERS"];
 
+/// Words that, beside `ROOT`, ask for authentication.
+const PASSWORD_WORDS: [&str; 3] = ["PASSWORD", "PASSWD", "PASS"];
+
 /// The variables of a command that runs a node.
 pub(crate) struct Known {
     /// Variables with these prefixes are meant for the command.
@@ -59,7 +62,7 @@ impl Known {
                 let hint = if is_misspelled {
                     format!("the closest name is {nearest}")
                 } else {
-                    "--help lists the settings for TLS, and `quorate auth enable` turns on passwords"
+                    "--help lists the settings for TLS, and QUORATE_ROOT_PASSWORD turns on passwords"
                         .to_owned()
                 };
                 return Err(Failure::usage(format!(
@@ -94,6 +97,10 @@ fn asks_for_more(name: &str, is_true: bool, node: &Settings) -> bool {
     }
     if has(&["PEER"]) {
         return false;
+    }
+
+    if has(&["ROOT"]) && has(&PASSWORD_WORDS) {
+        return !node.has_root_password();
     }
 
     // `AUTH` and `KEY` alone are also in the names of tokens and API keys.

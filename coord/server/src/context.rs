@@ -141,6 +141,7 @@ impl Context {
             message_quota,
             service_prefix,
             hosts,
+            allow_anonymous,
             transport,
             survey,
             ..
@@ -150,11 +151,11 @@ impl Context {
         let [requests, snapshots] =
             [limits.requests, limits.snapshots].map(|most| Arc::new(Semaphore::new(most)));
         let (watches, renewals) = (Watches::start(node.clone(), &limits), Renewals::start(node.clone()));
-        let (cluster, authenticator) = (Arc::new(cluster), Arc::new(Authenticator::new(token_lifetime)));
+        let authenticator = Arc::new(Authenticator::new(cluster.id, token_lifetime, allow_anonymous));
         Self {
             leader_check: LeaderCheck::start(node.clone()),
             node,
-            cluster,
+            cluster: Arc::new(cluster),
             requests,
             snapshots,
             scans: Arc::new(Semaphore::new(1)),
@@ -390,11 +391,12 @@ pub(super) async fn lone_node(machine: Machine) -> Node<Machine> {
 
 #[cfg(test)]
 impl Context {
-    /// Returns the context of a single-node cluster.
+    /// Returns the context of a single-node cluster that serves any caller.
     pub(super) async fn alone() -> Self {
+        let serving = Serving { allow_anonymous: true, ..Serving::default() };
         let node = lone_node(Machine::new()).await;
         let cluster = Cluster { id: 1, members: vec![], quota_bytes: u64::MAX };
-        Self::new(node, cluster, Limits::default(), Serving::default(), CancellationToken::new())
+        Self::new(node, cluster, Limits::default(), serving, CancellationToken::new())
     }
 }
 

@@ -74,7 +74,7 @@ pub use self::{
     resp::fuzz as fuzz_resp, sqs::fuzz as fuzz_sqs,
 };
 use crate::metrics::{Page, names};
-pub use auth::{ClientName, TOKEN_LIFETIME};
+pub use auth::TOKEN_LIFETIME;
 use discovery::SERVICE_PREFIX;
 pub use limits::{Limits, LimitsError};
 use messaging::MESSAGE_QUOTA_BYTES;
@@ -153,7 +153,7 @@ pub enum ServeError {
     Limits(#[from] LimitsError),
 }
 
-/// Server options. The default has no TLS.
+/// Server options. The default has no TLS, and serves other machines only once authentication is enabled.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The server certificate and client verification, if TLS is enabled.
@@ -162,9 +162,13 @@ pub struct Options {
     pub metrics: Option<Page>,
     /// Limits on the resources that clients may use.
     pub limits: Limits,
+    /// Serves clients on other machines even while authentication is disabled. Each may read and change everything.
+    pub allow_anonymous: bool,
+    /// Host names that HTTP requests may use besides those in the member's URLs, or `*` for any.
+    pub allowed_hosts: Vec<String>,
 }
 
-/// How the `quorate` program serves. [`Options`] is exhaustive, so this cannot be added to it.
+/// How the `quorate` program serves.
 #[derive(Debug)]
 pub struct Serving {
     token_lifetime: Duration,
@@ -178,6 +182,7 @@ pub struct Serving {
     service_prefix: Arc<str>,
     protocols: Protocols,
     hosts: Hosts,
+    allow_anonymous: bool,
     /// The peer transport, which knows whom a follower is connected to.
     transport: Option<Arc<QuicTransport>>,
     /// Reads the peers' clocks.
@@ -197,6 +202,7 @@ impl Default for Serving {
             service_prefix: SERVICE_PREFIX.into(),
             protocols: Protocols::default(),
             hosts: Hosts::default(),
+            allow_anonymous: false,
             transport: None,
             survey: None,
         }
@@ -241,12 +247,11 @@ pub async fn serve_with(
     options: Options,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
-    let Options { tls, metrics, limits } = options;
+    let Options { tls, metrics, limits, allow_anonymous, mut allowed_hosts } = options;
     let listeners = vec![Listener::Tcp(listener, tls)];
     let own = cluster.members.iter().filter(|member| member.id == node.id().0);
-    let urls: Vec<String> =
-        own.flat_map(|own| own.client_urls.iter().chain(&own.peer_urls)).cloned().collect();
-    let settings = Serving { hosts: Hosts::new(&urls), ..Serving::default() };
+    allowed_hosts.extend(own.flat_map(|own| own.client_urls.iter().chain(&own.peer_urls)).cloned());
+    let settings = Serving { hosts: Hosts::new(&allowed_hosts), allow_anonymous, ..Serving::default() };
     serve_on(node, cluster, listeners, metrics, limits, settings, shutdown).await
 }
 

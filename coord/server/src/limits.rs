@@ -1,5 +1,7 @@
 //! Configurable limits on the resources that clients may use.
 
+use std::ops::RangeInclusive;
+
 use quorate_coord_machine::{MAX_REQUEST_BYTES, MAX_TXN_KEYS, MAX_TXN_OPS, RequestLimits};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -89,6 +91,12 @@ impl Limits {
     #[doc(hidden)]
     pub const MOST_REQUEST_BYTES: usize = 10 << 20;
 
+    /// The range of `request_bytes`.
+    pub const REQUEST_BYTES: RangeInclusive<usize> = 1 << 10..=Self::MOST_REQUEST_BYTES;
+
+    /// The range of `txn_ops`.
+    pub const TXN_OPS: RangeInclusive<usize> = 1..=10_000;
+
     /// Checks that every limit is in range.
     ///
     /// # Errors
@@ -102,9 +110,9 @@ impl Limits {
             ("watches", self.watches, 0, most),
             ("snapshots", self.snapshots, 0, most),
             ("answer-bytes", self.answer_bytes, LARGE_BYTES, u32::MAX as usize),
-            ("request-bytes", self.request_bytes, 1 << 10, Self::MOST_REQUEST_BYTES),
+            ("request-bytes", self.request_bytes, *Self::REQUEST_BYTES.start(), *Self::REQUEST_BYTES.end()),
             ("request-seconds", self.request_seconds, 1, 3600),
-            ("txn-ops", self.txn_ops, 1, 10_000),
+            ("txn-ops", self.txn_ops, *Self::TXN_OPS.start(), *Self::TXN_OPS.end()),
         ] {
             if !(least..=most).contains(&found) {
                 return Err(LimitsError { name, found, least, most });

@@ -118,6 +118,14 @@ pub(super) fn too_many() -> Status {
     Cause::Overloaded.mark(Status::resource_exhausted(TOO_MANY))
 }
 
+/// Begins the text of [`too_large`]. The gateway gets a status through gRPC, so it has no [`Cause`].
+pub(super) const TOO_LARGE: &str = "quorate: a request may have";
+
+/// The request has more than `most` bytes. The code is that of gRPC's own limit.
+pub(super) fn too_large(most: usize) -> Status {
+    Status::resource_exhausted(format!("{TOO_LARGE} {most} bytes at most"))
+}
+
 /// The outcome of the request is unknown.
 pub(super) fn timed_out() -> Status {
     Cause::TimedOut.mark(Status::unavailable(TIMED_OUT))

@@ -405,6 +405,57 @@ withCluster(three, "three nodes with authentication", () => {
     await sees(page, "This cluster requires authentication");
   });
 
+  /** Logs in as root, and edits a key that ann may not read. */
+  const editSecret = async () => {
+    await logIn(page, "root", "secret");
+    await sees(page, "Logged in as root");
+    await visit(three, "key?key=db/secret");
+    await editorHolds("old");
+    await value.fill("unsaved");
+  };
+
+  /** Checks that ann sees nothing of that. */
+  const seesNoSecret = async () => {
+    await sees(page, "Logged in as ann");
+    assert.doesNotMatch(page.url() + (await page.content()), /db(\/|%2F)secret/);
+    await visit(three, "key?key=db/secret");
+    await sees(page, /permission denied|No access/i);
+    assert.equal(await value.count(), 0);
+  };
+
+  test("a logout ends the token, and leaves nothing for the next user", async () => {
+    await editSecret();
+    const authorization = `${await page.evaluate(() => sessionStorage.getItem("quorate-token"))}`;
+    /** @type {(id: number) => Promise<number>} */
+    const statusAt = async (id) => {
+      const request = { method: "POST", headers: { authorization }, body: '{"key":"YQ=="}' };
+      return (await fetch(`${three.url(id)}/v3/kv/range`, request)).status;
+    };
+    assert.equal(await statusAt(2), 200);
+
+    // A question whether to leave the page would count as a fault.
+    await button(page, "Log out").click();
+    await sees(page, "This cluster requires authentication");
+    assert.deepEqual(await Promise.all([1, 2, 3].map(statusAt)), [401, 401, 401]);
+    // A program that runs as the same user keeps its token.
+    assert.equal((await three.get("db/secret"))?.value, base64("old"));
+
+    await logIn(page, "ann", "changed");
+    await seesNoSecret();
+    await button(page, "Log out").click();
+    await sees(page, "This cluster requires authentication");
+  });
+
+  test("another user who logs in after a session has ended sees nothing of it", async () => {
+    await editSecret();
+    await page.evaluate(() => sessionStorage.setItem("quorate-token", "expired"));
+    await sees(page, "Your session has expired");
+    await logIn(page, "ann", "changed");
+    await seesNoSecret();
+    await button(page, "Log out").click();
+    await sees(page, "This cluster requires authentication");
+  });
+
   test("a new leader, a lost quorum and a lost node show without a reload", async () => {
     /** @type {(id: number) => Promise<number>} */
     const leaderOf = (id) =>

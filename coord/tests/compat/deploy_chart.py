@@ -14,7 +14,9 @@ import yaml
 from deploy_containers import image
 from deploy_nodes import (
     DEPLOY,
+    expect_login_required,
     expect_secret_hidden,
+    put_from_outside,
     read,
     stop,
     wait_for_voters,
@@ -22,7 +24,7 @@ from deploy_nodes import (
 )
 from harness import Quorate, expect, running
 from kube_apiserver import Api, api_server, name_of
-from sandbox import Network, Process, Spec, locate, output, probe
+from sandbox import Network, Process, Spec, http_status, locate, output, probe
 
 CHART = DEPLOY / "chart"
 NAMESPACE = "coordination"
@@ -34,6 +36,10 @@ IMAGE = "--set=image.repository=quorate"
 
 def selects(selector: dict[str, str], pod: Any) -> bool:
     return bool(selector) and selector.items() <= pod["metadata"]["labels"].items()
+
+
+def expand(text: str, environment: dict[str, str]) -> str:
+    return re.sub(r"\$\((\w+)\)", lambda match: environment[match[1]], text)
 
 
 class Kubernetes:
@@ -81,6 +87,18 @@ class Kubernetes:
         self.net.wait_until(f"there are {count} pods", lambda: len(self.get("pods")["items"]) == count)
         return self.get("pods")["items"]
 
+    def environment_of(self, pod: Any) -> dict[str, str]:
+        environment: dict[str, str] = {}
+        for item in pod["spec"]["containers"][0]["env"]:
+            if "value" in item:
+                value = expand(item["value"], environment)
+            elif reference := item["valueFrom"].get("secretKeyRef"):
+                value = self.secret(reference["name"])[reference["key"]].decode()
+            else:
+                value = {"metadata.name": name_of(pod)}[item["valueFrom"]["fieldRef"]["fieldPath"]]
+            environment[item["name"]] = value
+        return environment
+
     def start(self, pod: Any) -> Process:
         """Runs a pod at a new address."""
         (container,), host = pod["spec"]["containers"], self.net.add_host()
@@ -92,13 +110,8 @@ class Kubernetes:
         domain = f"{pod['spec']['subdomain']}.{NAMESPACE}.svc.cluster.local"
         self.net.publish(f"{pod['spec']['hostname']}.{domain}", host.address)
 
-        fields = {"metadata.name": name_of(pod)}
-        environment = {
-            item["name"]: fields[item["valueFrom"]["fieldRef"]["fieldPath"]] for item in container["env"]
-        }
-        arguments = [
-            re.sub(r"\$\((\w+)\)", lambda match: environment[match[1]], arg) for arg in container["args"]
-        ]
+        environment = self.environment_of(pod)
+        arguments = [expand(argument, environment) for argument in container["args"]]
         spec = image(name_of(pod), self.quorate, arguments)
         spec.user, spec.environment = pod["spec"]["securityContext"]["runAsUser"], environment
         volumes = {volume["name"]: volume for volume in pod["spec"]["volumes"]}
@@ -132,6 +145,7 @@ def validate(cluster: Kubernetes) -> None:
         ("replicas=3", "set image.repository"),
         ("image.repository=quorate,replicas=0", "at least 1"),
         ("image.repository=quorate,clientTLS.requireCertificates=true", "needs clientTLS.secretName"),
+        ("image.repository=q,clientTLS.requireCertificates=true,clientTLS.secretName=s,allowAnonymous=true", "only one"),
     ):
         command = ["helm", "template", str(CHART), f"--set={values}"]
         done = subprocess.run(command, env=cluster.environment, capture_output=True, text=True, check=False)
@@ -160,7 +174,7 @@ def check_selectors(cluster: Kubernetes, pod: Any) -> None:
 def check_lifecycle(cluster: Kubernetes) -> list[Process]:
     net = cluster.net
     cluster.helm("install", RELEASE, CHART, IMAGE)
-    secret = cluster.secret(f"{NAME}-peers")["secret"]
+    secret = cluster.secret(f"{NAME}-peers")
     # No pod is ever reported ready, so the controller creates all three only under parallel management.
     pods = cluster.pods(3)
     check_selectors(cluster, pods[0])
@@ -171,8 +185,13 @@ def check_lifecycle(cluster: Kubernetes) -> list[Process]:
     cluster.wait_until_ready(nodes)
     wait_for_voters(net, nodes, list(map(name_of, pods)))
     write(net, nodes[0])
-    expect_secret_hidden(nodes[0], secret.decode())
-    print("chart: three pods form a cluster and take a write", flush=True)
+    expect_secret_hidden(nodes[0], secret["secret"].decode())
+    for node in nodes:
+        expect_login_required(node, secret["root-password"].decode())
+    for name in (NAME, f"{NAME}.{NAMESPACE}.svc", f"{NAME}-0.{NAME}-peers.{NAMESPACE}", "other.example"):
+        status = http_status(nodes[0].host.address, 2381, "/metrics", name)
+        expect(f"the metrics at {name}", status, 403 if name == "other.example" else 200)
+    print("chart: three pods form a cluster, and take a write with the generated password", flush=True)
 
     for node in nodes[:2]:
         node.stop(signal.SIGKILL)
@@ -188,7 +207,7 @@ def check_lifecycle(cluster: Kubernetes) -> list[Process]:
     print("chart: pods stay live without a quorum, and one that lost its volume rejoins", flush=True)
 
     cluster.helm("upgrade", RELEASE, CHART, IMAGE, "--set=replicas=5")
-    expect("the secret after an upgrade", cluster.secret(f"{NAME}-peers")["secret"], secret)
+    expect("the secret after an upgrade", cluster.secret(f"{NAME}-peers"), secret)
     pods = cluster.pods(5)
     nodes += map(cluster.start, pods[3:])
     cluster.wait_until_ready(nodes)
@@ -198,12 +217,29 @@ def check_lifecycle(cluster: Kubernetes) -> list[Process]:
     return nodes
 
 
-def check_reinstall_with_tls(cluster: Kubernetes, nodes: list[Process]) -> None:
-    net, secret = cluster.net, cluster.secret(f"{NAME}-peers")
+def uninstall(cluster: Kubernetes, nodes: list[Process]) -> None:
+    secret = cluster.secret(f"{NAME}-peers")
     cluster.helm("uninstall", RELEASE)
     stop(nodes)
     cluster.pods(0)
     expect("the secret after an uninstall", cluster.secret(f"{NAME}-peers"), secret)
+
+
+def check_anonymous(cluster: Kubernetes, nodes: list[Process]) -> list[Process]:
+    expect("exit status of `auth disable`", nodes[0].execute("quorate", "auth", "disable").returncode, 0)
+    expect("a write from outside", put_from_outside(nodes[0]), 403)
+    uninstall(cluster, nodes)
+    cluster.helm("install", RELEASE, CHART, IMAGE, "--set=replicas=5,allowAnonymous=true")
+    nodes = list(map(cluster.start, cluster.pods(5)))
+    cluster.wait_until_ready(nodes)
+    expect("a write from outside", put_from_outside(nodes[0]), 200)
+    print("chart: only allowAnonymous admits other hosts without a login", flush=True)
+    return nodes
+
+
+def check_reinstall_with_tls(cluster: Kubernetes, nodes: list[Process]) -> None:
+    net = cluster.net
+    uninstall(cluster, nodes)
 
     folder = net.directory("tls")
     new = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes"]
@@ -233,4 +269,4 @@ def check(net: Network, quorate: Path) -> None:
     with running(Quorate, str(quorate), 1) as store, api_server("kube-apiserver", store, "0") as api:
         cluster = Kubernetes(net, api, quorate)
         validate(cluster)
-        check_reinstall_with_tls(cluster, check_lifecycle(cluster))
+        check_reinstall_with_tls(cluster, check_anonymous(cluster, check_lifecycle(cluster)))

@@ -3,12 +3,15 @@
 import json
 import os
 import re
+import secrets
 import subprocess
 from pathlib import Path
 
 from deploy_nodes import (
     DEPLOY,
+    expect_login_required,
     expect_secret_hidden,
+    put_from_outside,
     read,
     stop,
     wait_for_voters,
@@ -40,9 +43,14 @@ def check_image(net: Network, quorate: Path) -> None:
     node = net.start(spec, host)
     net.wait_until("the exposed port is ready", lambda: http_status(host.address, port, "/readyz") == 200)
     write(net, node)
+    expect("a write from outside", put_from_outside(node), 403)
     stop([node])
-    read(net, [net.start(spec, host)])
-    print("container: one node takes a write and restarts", flush=True)
+
+    spec.environment["QUORATE_ROOT_PASSWORD"] = password = secrets.token_hex(16)
+    node = net.start(spec, host)
+    read(net, [node], f"--user=root:{password}")
+    expect_login_required(node, password)
+    print("container: one node restarts, and admits other hosts only with a root password", flush=True)
 
 
 def check_compose(net: Network, quorate: Path) -> None:
@@ -50,8 +58,10 @@ def check_compose(net: Network, quorate: Path) -> None:
     config = ["docker-compose", f"--file={DEPLOY}/compose.yaml", f"--env-file={os.devnull}", "config"]
     environment = {"PATH": os.environ["PATH"], "HOME": str(net.folder)}
     unset = subprocess.run(config, env=environment, capture_output=True, text=True, check=False)
-    expect("a missing secret is reported", unset.returncode != 0 and "QUORATE_SECRET" in unset.stderr, True)
-    project = json.loads(output(*config, "--format=json", env={**environment, "QUORATE_SECRET": secret}))
+    expect("a missing variable is reported", unset.returncode != 0 and "QUORATE_" in unset.stderr, True)
+    password = secrets.token_hex(16)
+    environment.update(QUORATE_SECRET=secret, QUORATE_ROOT_PASSWORD=password)
+    project = json.loads(output(*config, "--format=json", env=environment))
     services = project["services"]
 
     def start(name: str) -> Process:
@@ -81,6 +91,7 @@ def check_compose(net: Network, quorate: Path) -> None:
     write(net, nodes[0])
     expect_secret_hidden(nodes[0], secret)
     for node in nodes:
+        expect_login_required(node, password)
         (port,) = services[node.spec.hostname]["ports"]
         expect("the address of a published port", port["host_ip"], "127.0.0.1")
         expect("/version at its target", http_status(node.host.address, port["target"], "/version"), 200)
@@ -89,8 +100,5 @@ def check_compose(net: Network, quorate: Path) -> None:
     stop(nodes)
     nodes = list(map(start, services))
     read(net, nodes)
-    for command in ("user add root --no-password", "user grant-role root root", "auth enable"):
-        done = nodes[0].execute("quorate", *command.split())
-        expect(f"{command} printed {done.stderr!r}; exit status", done.returncode, 0)
-    expect("health with authentication", list(map(is_healthy, nodes)), [True] * 3)
+    expect_login_required(nodes[0], password)
     print("compose: three nodes form a cluster, take a write and restart at new addresses", flush=True)

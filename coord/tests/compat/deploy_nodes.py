@@ -1,6 +1,8 @@
 """Checks on running nodes, however they were deployed."""
 
+import http.client
 import json
+from contextlib import closing
 
 from harness import ROOT, expect
 from sandbox import Network, Process
@@ -14,6 +16,23 @@ def expect_secret_hidden(node: Process, secret: str) -> None:
         secret in " ".join(node.spec.command) + node.log.read_text(),
         False,
     )
+
+
+def put_from_outside(node: Process, password: str | None = None) -> int:
+    """Writes a key from another host, as root if there is a password. Returns the HTTP status."""
+    with closing(http.client.HTTPConnection(node.host.address, 2379, timeout=60)) as connection:
+        headers = {}
+        if password:
+            connection.request("POST", "/v3/auth/authenticate", json.dumps({"name": "root", "password": password}))
+            headers["Authorization"] = json.load(connection.getresponse())["token"]
+        connection.request("POST", "/v3/kv/put", '{"key": "b3V0c2lkZQ=="}', headers)
+        return connection.getresponse().status
+
+
+def expect_login_required(node: Process, password: str) -> None:
+    expect("a write without a login", put_from_outside(node), 400)
+    expect("a write as root", put_from_outside(node, password), 200)
+    expect_secret_hidden(node, password)
 
 
 def wait_for_voters(net: Network, nodes: list[Process], names: list[str], *flags: str) -> None:

@@ -162,7 +162,6 @@ class Commands:
             (1, f"SCAN 0 COUNT 999 MATCH {pick('*', 'a*', '?', '*b', '[a-b]*', '[^a]*', 'c[[]1]', '*[0-9]?', 'a**o')}"),
             (0.3, f"DEL {s} none"),
             (5, f"XADD auto {producer} {maybe('MAXLEN 5')} * {self.fields()}"),
-            (0.3, f"XCFGSET auto IDMP-MAXSIZE {pick(2, 3)}"),
         ]
         [text] = self.random.choices([text for _, text in choices], [weight for weight, _ in choices])
         return [command.split() for command in text.split(";")]

@@ -35,11 +35,11 @@ def locate(program: str) -> Path:
     return Path(shutil.which(program) or sys.exit(f"FAILED: cannot find {program}")).resolve()
 
 
-def http_status(host: str, port: int, path: str) -> int | None:
-    """Returns None if nothing answers."""
+def http_status(host: str, port: int, path: str, name: str | None = None) -> int | None:
+    """Returns None if nothing answers. `name` replaces the address in the Host header."""
     try:
         with closing(http.client.HTTPConnection(host, port, timeout=TIMEOUT_SECONDS)) as connection:
-            connection.request("GET", path)
+            connection.request("GET", path, headers={"Host": name} if name else {})
             return connection.getresponse().status
     except OSError:
         return None

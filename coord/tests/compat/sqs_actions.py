@@ -91,7 +91,7 @@ def management(sqs: Any) -> None:
         "MessageRetentionPeriod": "60000",
         "MaximumMessageSize": "1024",
         "ReceiveMessageWaitTimeSeconds": "3",
-        "Policy": "{}",
+        "SqsManagedSseEnabled": "false",
     }
     queue.set_queue_attributes(Attributes=changed)
     expect("the attributes", queue.get_queue_attributes(AttributeNames=list(changed))["Attributes"], changed)

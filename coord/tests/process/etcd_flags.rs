@@ -58,7 +58,7 @@ pub(crate) fn certificates(dir: &Path) {
 /// Reads the key `k` through the JSON gateway.
 fn range(mut stream: impl Read + Write) -> io::Result<String> {
     let request =
-        "POST /v3/kv/range HTTP/1.1\r\nHost: node\r\nConnection: close\r\nContent-Length: 14\r\n\r\n";
+        "POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: 14\r\n\r\n";
     stream.write_all(format!(r#"{request}{{"key":"aw=="}}"#).as_bytes())?;
     let mut response = String::new();
     stream.read_to_string(&mut response).map(|_| response)

@@ -250,7 +250,7 @@ async fn health_reports_attribute_responses_by_member_id() {
 }
 
 #[tokio::test]
-async fn browsers_are_refused_for_foreign_hosts_on_every_plaintext_listener() {
+async fn foreign_hosts_are_refused_on_every_plaintext_listener() {
     let (dir, [port]) = (tempfile::tempdir().unwrap(), ports());
     let [sqs, metrics, monitor] = [1, 2, 3].map(|offset| port + offset);
     let line = format!(
@@ -270,10 +270,12 @@ async fn browsers_are_refused_for_foreign_hosts_on_every_plaintext_listener() {
                 "X-Amz-Target: AmazonSQS.ListQueues\r\nContent-Type: application/x-amz-json-1.0",
                 "{}",
             ),
+            (sqs, "GET /?Action=ListQueues", "Authorization: AWS4-HMAC-SHA256 none", ""),
+            (port, "GET /health", "Accept: */*", ""),
             (metrics, "GET /metrics", "Accept: */*", ""),
             (monitor, "GET /metrics", "Accept: */*", ""),
         ] {
-            let headers = format!("Host: {host}:{port}\r\nOrigin: http://{host}:{port}\r\n{header}");
+            let headers = format!("Host: {host}:{port}\r\n{header}");
             let response = request(port, line, &headers, body);
             assert_eq!(response.starts_with("HTTP/1.1 403 "), is_foreign, "{host}, {line}: {response}");
         }

@@ -124,7 +124,7 @@ async fn http_listeners_separate_http_from_grpc() {
     KvClient::new(channel(grpc)).put(put.clone()).await.unwrap();
     assert_eq!(KvClient::new(channel(http)).put(put).await.unwrap_err().code(), Code::Unimplemented);
 
-    let range = request(http, "POST /v3/kv/range", "Host: node", r#"{"key":"aw=="}"#);
+    let range = request(http, "POST /v3/kv/range", "Host: localhost", r#"{"key":"aw=="}"#);
     assert!(range.contains(r#""value":"dg==""#), "{range}");
     assert!(get(grpc, "/metrics").contains("serves only gRPC"));
 }

@@ -56,3 +56,27 @@ async fn ten_mib_are_forwarded_and_survive_a_restart() {
 async fn ten_mib_are_forwarded_between_nodes_with_manual_ids() {
     write_through_a_follower(Cluster::manual(3)).await;
 }
+
+#[tokio::test]
+async fn a_json_request_over_the_limit_is_refused_at_once_and_for_good() {
+    use std::io::{BufRead as _, BufReader, Write as _};
+
+    let cluster = crate::common::Cluster::start(1).await;
+    let status = |headers: &str, body: &[u8]| {
+        let mut stream = std::net::TcpStream::connect(("127.0.0.1", cluster.nodes[0].port)).unwrap();
+        write!(stream, "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n\r\n").unwrap();
+        // Like most clients, this one reads only once it has sent everything.
+        stream.write_all(body).unwrap();
+        BufReader::new(stream).lines().next().unwrap().unwrap()
+    };
+    let large = vec![b' '; 20 << 20];
+    let chunked = [format!("{:x}\r\n", large.len()).as_bytes(), &large, b"\r\n0\r\n\r\n"].concat();
+    for (headers, body) in [
+        ("Content-Length: 10000000000", &[][..]),
+        ("Content-Length: 10000000000\r\nExpect: 100-continue", &[]),
+        (&format!("Content-Length: {}", large.len()), &large),
+        ("Transfer-Encoding: chunked", &chunked),
+    ] {
+        assert_eq!(status(headers, body), "HTTP/1.1 413 Payload Too Large", "{headers}");
+    }
+}

@@ -3,6 +3,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod access;
 mod application;
 mod archive;
 mod backup;
@@ -29,6 +30,7 @@ mod mounts;
 mod one_command;
 mod otel;
 mod program;
+mod protected_mode;
 mod released_data;
 mod resp;
 mod scheduled_backups;

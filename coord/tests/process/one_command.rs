@@ -130,9 +130,7 @@ async fn a_node_with_stale_data_replaces_itself_without_exiting() {
 async fn a_single_node_needs_only_a_directory() {
     let (dir, [port]) = (tempfile::tempdir().unwrap(), ports());
     let manager = Manager::new(dir.path());
-    let line = format!(
-        "NOTIFY_SOCKET=notify ETCD_CLIENT_CERT_AUTH=true serve --data d --listen-client 127.0.0.1:{port} --backup-dir b"
-    );
+    let line = format!("NOTIFY_SOCKET=notify serve --data d --listen-client 127.0.0.1:{port} --backup-dir b");
     let mut server = Process::start(dir.path(), "node", &line);
     assert_eq!(manager.next_state(), "READY=1");
     assert!(get(port, "/metrics").contains("quorate_build_info"));
@@ -141,10 +139,7 @@ async fn a_single_node_needs_only_a_directory() {
     server.stop().await;
     assert_eq!(manager.next_state(), "STOPPING=1");
     let log = server.log();
-    assert!(
-        log.contains("security settings: ETCD_CLIENT_CERT_AUTH") && !log.contains("not authenticated"),
-        "{log}"
-    );
+    assert!(!log.contains("not authenticated") && !log.contains("protected mode"), "{log}");
     server.restart();
     assert_eq!(keys(port).await, [Bytes::from("a")].into());
 }

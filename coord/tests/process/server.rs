@@ -68,7 +68,7 @@ impl Manager {
 
 /// Requests a page. Returns the whole response, or nothing if the port is closed.
 pub(crate) fn get(port: u16, path: &str) -> String {
-    request(port, &format!("GET {path}"), "Host: node", "")
+    request(port, &format!("GET {path}"), "Host: localhost", "")
 }
 
 /// Like [`get`], for any request.

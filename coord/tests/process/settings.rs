@@ -201,6 +201,10 @@ async fn a_misspelled_security_variable_stops_the_start() {
         ("QUORATE_CLIENT_CERT_AUTH", with_tls),
         ("QUORATE_CLIENT_TLS_CERT", "etcd"),
         ("ETCD_CA_FILE", "etcd"),
+        ("ETCD_CLIENT_CERT_AUTH", serve),
+        ("QUORATE_ROOT_PASWORD", serve),
+        ("QUORATE_ROOT_PASS", serve),
+        ("ETCD_ROOT_PASSWORD", "etcd"),
         ("ETCD_TLS_MIN_VERSON", "etcd"),
     ] {
         let error = refusal(dir.path(), &format!("{variable}=true {line}")).await;

@@ -83,7 +83,8 @@ async fn the_json_gateway_is_initialized_on_first_use() {
     let node = &cluster.nodes[0];
     put(node, "a", 1).await.unwrap();
     let before = own_memory(node.pid());
-    let answer = crate::server::request(node.port, "POST /v3/kv/range", "Host: node", r#"{"key":"YQ=="}"#);
+    let answer =
+        crate::server::request(node.port, "POST /v3/kv/range", "Host: localhost", r#"{"key":"YQ=="}"#);
     assert!(answer.contains(r#""count":"1""#), "{answer}");
     let after = own_memory(node.pid());
     assert!(after > before + 1000, "{before} KiB before, {after} after");

@@ -25,7 +25,7 @@ use crate::{
 };
 
 const LIMIT: Duration = Duration::from_secs(60);
-const HOST: &str = "queues.example:9324";
+const HOST: &str = "localhost:9324";
 
 /// The test cluster reserves this port for metrics, which are off.
 fn port(node: &Node) -> u16 {
@@ -226,8 +226,8 @@ async fn invalid_requests_get_the_protocols_errors() {
     assert!(!reply.headers.contains_key("x-injected") && reply.body.to_string().len() < 1000, "{reply:?}");
     let get_url = Request::new("GetQueueUrl", &json!({"QueueName": "q"}));
     assert_eq!(get_url.send(connect(node)).body["QueueUrl"], format!("http://{HOST}/000000000000/q"));
-    let url = format!("http://127.0.0.1:{}/000000000000/q", port(node));
-    assert_eq!(get_url.with("host", "<b>/x").send(connect(node)).body["QueueUrl"], url);
+    let reply = get_url.with("host", "<b>/x").send(connect(node));
+    assert!(reply.error() == "AccessDenied" && !reply.body.to_string().contains("<b>"), "{reply:?}");
     assert_eq!(call(node, "ReceiveMessage", &json!({"QueueUrl": "q"})).body, json!({}), "nothing was sent");
 }
 
@@ -496,4 +496,49 @@ async fn a_client_certificate_logs_in() {
     assert_eq!(signed(&placeholder).send(connect_as("eve")).error(), "AccessDenied");
     assert_eq!(signed(&key).send(connect_as("eve")).error(), "");
     assert_eq!(signed(&(key.0, "guess".into())).send(connect_as("ann")).error(), "SignatureDoesNotMatch");
+}
+
+#[tokio::test]
+async fn an_attribute_that_promises_protection_is_refused() {
+    let cluster = cluster().await;
+    let node = &cluster.nodes[0];
+    for (name, refused, accepted) in [
+        ("Policy", "{}", ""),
+        ("RedriveAllowPolicy", r#"{"redrivePermission":"denyAll"}"#, r#"{"redrivePermission": "allowAll"}"#),
+        ("KmsMasterKeyId", "alias/payments", ""),
+        ("SqsManagedSseEnabled", "true", "false"),
+    ] {
+        let create = |value| json!({"QueueName": name, "QueueUrl": name, "Attributes": {name: value}});
+        assert_eq!(call(node, "CreateQueue", &create(refused)).error(), "InvalidAttributeValue", "{name}");
+        assert_eq!(call(node, "CreateQueue", &create(accepted)).error(), "", "{name}");
+        assert_eq!(
+            call(node, "SetQueueAttributes", &create(refused)).error(),
+            "InvalidAttributeValue",
+            "{name}"
+        );
+
+        let update = json!({"operations": [{"queue": {"queue": name, "update": {"annotations": [{"name": name, "value": refused}]}}}]});
+        let native = crate::server::request(
+            node.port,
+            "POST /v3/messaging/execute",
+            "Host: localhost",
+            &update.to_string(),
+        );
+        assert!(native.starts_with("HTTP/1.1 400 ") && native.contains("is not supported"), "{native}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_queue_that_sqs_creates_has_a_retention_period_by_default() {
+    let cluster = cluster().await;
+    let node = &cluster.nodes[0];
+    crate::program::admin(node, &["queue create native"]);
+    for (name, period) in [("native", "0"), ("new", "345600")] {
+        assert_eq!(call(node, "CreateQueue", &json!({"QueueName": name})).error(), "");
+        let get = json!({"QueueUrl": name, "AttributeNames": ["MessageRetentionPeriod"]});
+        assert_eq!(
+            call(node, "GetQueueAttributes", &get).body["Attributes"]["MessageRetentionPeriod"],
+            period
+        );
+    }
 }

@@ -44,8 +44,9 @@ async fn connections_over_the_limit_are_closed() {
         loop {
             let mut client = served.tcp().await;
             let mut answer = String::new();
-            let asked =
-                client.write_all(b"GET /health HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await;
+            let asked = client
+                .write_all(b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+                .await;
             if asked.is_ok() && client.read_to_string(&mut answer).await.is_ok() && !answer.is_empty() {
                 return answer;
             }
@@ -78,7 +79,7 @@ async fn an_unfinished_request_times_out() {
     assert_eq!(refused.code(), Code::DeadlineExceeded, "{refused}");
 
     let mut client = served.tcp().await;
-    let cut_off = b"POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n{";
+    let cut_off = b"POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{";
     client.write_all(cut_off).await.unwrap();
     let mut answer = [0; 12];
     within(client.read_exact(&mut answer)).await.unwrap();

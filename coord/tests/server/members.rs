@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use quorate_coord::{
-    machine::{Command, FORMAT, Machine},
+    machine::{Command, FIRST_VERSION, Machine},
     pb::{
         command::{
             self, MemberRecord, MembersChange, MembershipWish, command::Op, members_change::Change,
@@ -244,11 +244,11 @@ async fn a_member_that_lost_its_state_is_stopped() {
 /// Older nodes then stop, because they cannot apply those commands.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_commands_wait_for_the_cluster_version() {
-    let (network, next) = (MemoryNetwork::new(), FORMAT + 1);
+    let (network, next) = (MemoryNetwork::new(), FIRST_VERSION + 1);
     let mut nodes = Nodes::new();
     for id in 1..=3 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let machine = Machine::of_release(if id == 1 { next } else { FORMAT });
+        let machine = Machine::of_release(if id == 1 { next } else { FIRST_VERSION });
         let served = serve_at(&network, id, (1..=3).map(NodeId), vec![], listener, machine).await;
         nodes.insert(id, served);
     }

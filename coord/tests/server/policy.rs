@@ -111,7 +111,7 @@ async fn both_paths_check_framing_sizes_and_deadlines() {
     ];
     check(&served, table).await;
     let claims_2_gib = Call::raw("Put", &[0, 0x7f, 0xff, 0xff, 0xff]);
-    assert_eq!(within(claims_2_gib.send(&served, false)).await.code(), Code::OutOfRange);
+    assert_eq!(within(claims_2_gib.send(&served, false)).await.code(), Code::ResourceExhausted);
     assert_eq!(served.kv().await.range(get("refused")).await.unwrap().into_inner().count, 0);
     served.stop().await;
 

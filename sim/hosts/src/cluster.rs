@@ -111,7 +111,7 @@ impl Cluster {
                 let peers: Vec<String> = peers.iter().copied().map(peer_address).collect();
                 let client = client.trim_start_matches("http://");
                 format!(
-                    "data = \"store\"\nlisten-client = \"{client}\"\nadvertise = \"{peer}\"\npeers = {peers:?}\n"
+                    "data = \"store\"\nlisten-client = \"{client}\"\nallow-anonymous = true\nadvertise = \"{peer}\"\npeers = {peers:?}\n"
                 )
             }
             Server::Etcd(_) => {

@@ -129,8 +129,9 @@ impl Supervisor {
         }
         let mut command = Command::new(&self.program);
         command.args(["serve", "--supervised", "--config"]).arg(plan.config()).args(listeners.flags());
-        // They would override the file with one value for all nodes.
-        for variable in Setting::ALL.iter().map(Setting::variable).chain([SECRET_VARIABLE.to_owned()]) {
+        // They would override the file with one value for all nodes. A root password is meant to be that.
+        let overriding = Setting::ALL.iter().filter(|setting| setting.field != "root_password_file");
+        for variable in overriding.map(Setting::variable).chain([SECRET_VARIABLE.to_owned()]) {
             command.env_remove(variable);
         }
         if let Some(how) = &self.record {

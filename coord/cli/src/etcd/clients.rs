@@ -1,10 +1,10 @@
 //! Translates etcd's settings for the client and metrics listeners.
 
-use std::path::PathBuf;
+use std::{ops::RangeInclusive, path::PathBuf};
 
 use quorate_coord_api::support::input;
 use quorate_coord_server::{
-    TlsPolicy,
+    Limits, TlsPolicy,
     node::{self, ListenUrl, values},
 };
 
@@ -26,10 +26,9 @@ pub(super) fn apply(settings: &mut Settings, node: &mut node::Settings) -> Resul
         let interval = settings.parse(name, values::duration)?;
         node.watch_progress_notify_interval = interval.unwrap_or(node.watch_progress_notify_interval);
     }
-    node.limit_txn_ops = settings.number("max-txn-ops")?.unwrap_or(node.limit_txn_ops);
-    node.limits().check().map_err(|error| settings.error("max-txn-ops", &error.to_string()))?;
-    node.limit_request_bytes = settings.number("max-request-bytes")?.unwrap_or(node.limit_request_bytes);
-    node.limits().check().map_err(|error| settings.error("max-request-bytes", &error.to_string()))?;
+    node.limit_txn_ops = limit(settings, "max-txn-ops", &Limits::TXN_OPS)?.unwrap_or(node.limit_txn_ops);
+    node.limit_request_bytes =
+        limit(settings, "max-request-bytes", &Limits::REQUEST_BYTES)?.unwrap_or(node.limit_request_bytes);
 
     [node.client_tls_cert, node.client_tls_key, node.client_tls_ca] = certificates(settings)?;
     node.launch.tls_policy = policy(settings)?;
@@ -43,11 +42,13 @@ pub(super) fn apply(settings: &mut Settings, node: &mut node::Settings) -> Resul
         }
     }
     let http_urls = add_http_listeners(settings, node)?;
-    if node.client_tls_cert.is_none() {
-        let policy = ["cipher-suites", "tls-min-version", "tls-max-version"];
-        let given: Vec<_> = policy.into_iter().filter(|name| settings.is_set(name)).collect();
-        let notice = |name| format!("--{name} applies only to clients with TLS, and no listener has it");
-        settings.notices.extend(given.into_iter().map(notice));
+    if node.client_tls_cert.is_none() && node.advertise.is_none() {
+        // A member with peers satisfies these with TLS 1.3.
+        let is_given =
+            |name: &&str| settings.text(name).is_some_and(|value| !value.eq_ignore_ascii_case("TLS1.2"));
+        if let Some(name) = ["cipher-suites", "tls-min-version"].into_iter().find(is_given) {
+            return Err(settings.error(name, "it would have no effect, because no listener has TLS"));
+        }
     }
     if settings.is_set("trusted-ca-file") {
         let plain = node.listen_client_urls.iter().filter(|url| !url.tls);
@@ -56,6 +57,16 @@ pub(super) fn apply(settings: &mut Settings, node: &mut node::Settings) -> Resul
             .extend(plain.map(|url| format!("{url} has no TLS, so its clients need no certificate")));
     }
     Ok(http_urls)
+}
+
+/// Returns the nearest supported value of a limit. etcd takes any, and deployments often raise one far beyond their needs.
+fn limit(settings: &mut Settings, name: &str, range: &RangeInclusive<usize>) -> Result<Option<usize>> {
+    let Some(given) = settings.number::<usize>(name)? else { return Ok(None) };
+    let applied = given.clamp(*range.start(), *range.end());
+    if applied != given {
+        settings.notices.push(format!("--{name} is {applied}, the nearest supported value to {given}"));
+    }
+    Ok(Some(applied))
 }
 
 /// Adds the listeners that serve only HTTP to the node's client listeners, and returns them.

@@ -12,6 +12,9 @@ named `etcd`, for example through a link, runs this command. Members use QUIC on
 UDP port of their peer URL, and cannot share a cluster with etcd's. Several members
 need peer certificates, or the same QUORATE_SECRET from `quorate secret`.
 
+As in etcd, a listen URL admits everyone until authentication is enabled. To enable it
+from the first start, set QUORATE_ROOT_PASSWORD or QUORATE_ROOT_PASSWORD_FILE.
+
 Examples:
   quorate etcd                                      one member on localhost:2379
   quorate etcd --config-file /etc/etcd/etcd.yml

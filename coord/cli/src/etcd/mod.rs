@@ -3,6 +3,7 @@
 //! [`settings`] collects the values of the [`flags`]. The other modules translate them into the same
 //! [`node::Settings`] that `quorate serve` runs.
 
+mod access;
 mod clients;
 mod file;
 mod flags;
@@ -71,8 +72,12 @@ fn variables() -> Result<Variables> {
 fn known_variables() -> Known {
     Known {
         prefixes: &["ETCD_", "QUORATE_"],
-        read: Flag::all().map(Flag::variable).collect(),
-        security: Flag::all().filter(|flag| flag.row.security).map(Flag::variable).collect(),
+        read: Flag::all().map(Flag::variable).chain(access::variables()).collect(),
+        security: Flag::all()
+            .filter(|flag| flag.row.security)
+            .map(Flag::variable)
+            .chain(access::variables())
+            .collect(),
     }
 }
 
@@ -95,6 +100,7 @@ fn translate(command_line: Settings, variables: &Variables) -> Result<Plan> {
     }
     let mut extras = Extras::default();
     extras.http_urls = clients::apply(&mut settings, &mut node)?;
+    access::apply(variables, &mut node)?;
     storage(&settings, &mut node)?;
     backups(&settings, &mut node)?;
     archive(&settings, &mut extras)?;

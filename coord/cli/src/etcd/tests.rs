@@ -69,7 +69,7 @@ fn errors_name_the_setting_and_its_source() {
         ("--snapshot-count=-1", "--snapshot-count: -1 is out of range"),
         ("--name a ETCD_NAME=a", "ETCD_NAME conflicts with --name"),
         ("ETCD_PROXY=on", "ETCD_PROXY is not supported. There is no proxy"),
-        ("--max-request-bytes 10485761", "--max-request-bytes: request-bytes is 10485761"),
+        ("--max-request-bytes -1", "--max-request-bytes: -1 is out of range"),
         ("--election-timeout 0", "--election-timeout is 0ns"),
         ("--auto-compaction-mode daily", "the mode must be"),
         ("--listen-client-urls https://127.0.0.1:1", "needs a server certificate"),
@@ -326,8 +326,32 @@ fn differences_in_security_are_reported() {
     let notices = |line: &str| planned(line).unwrap().launch.notices.join("\n");
     let peers = notices("--peer-cert-file c --peer-key-file k --peer-trusted-ca-file a");
     assert!(peers.contains("from any address"), "{peers}");
-    assert!(notices("--tls-min-version TLS1.3").contains("no listener has it"));
+    for policy in ["--tls-min-version TLS1.3", "--cipher-suites TLS_A"] {
+        assert!(planned(policy).unwrap_err().contains("no listener has TLS"));
+    }
+    assert_eq!(notices("--tls-min-version TLS1.2"), "");
     let only_metrics =
         "--cert-file c --key-file k --trusted-ca-file a --listen-metrics-urls https://127.0.0.1:1";
     assert!(planned(only_metrics).unwrap_err().contains("would have no effect"));
+}
+
+#[test]
+fn a_limit_that_etcd_takes_is_lowered_with_a_notice() {
+    let plan = planned("--max-request-bytes=33554432 --max-txn-ops=999999").unwrap();
+    assert_eq!((plan.limit_request_bytes, plan.limit_txn_ops), (10 << 20, 10_000));
+    assert_eq!(plan.launch.notices[0], "--max-txn-ops is 10000, the nearest supported value to 999999");
+    assert_eq!(plan.launch.notices.len(), 2);
+}
+
+#[test]
+fn a_listen_url_admits_everyone_unless_a_variable_says_otherwise() {
+    let is_open = |line| planned(line).map(|plan| plan.allow_anonymous);
+    assert_eq!(is_open("--listen-client-urls http://0.0.0.0:2379"), Ok(true));
+    for line in ["QUORATE_ALLOW_ANONYMOUS=false", "QUORATE_ROOT_PASSWORD=p", "QUORATE_ROOT_PASSWORD_FILE=f"] {
+        assert_eq!(is_open(line), Ok(false), "{line}");
+    }
+    assert!(
+        is_open("QUORATE_ALLOW_ANONYMOUS=true QUORATE_ROOT_PASSWORD=p").unwrap_err().contains("only one")
+    );
+    assert!(is_open("ETCD_ROOT_PASSWORD=p").unwrap_err().contains("QUORATE_ROOT_PASSWORD"));
 }

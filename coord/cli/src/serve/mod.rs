@@ -8,7 +8,7 @@ use quorate::archive::KEY_VARIABLE;
 use quorate::cluster::FirstStart;
 use quorate_coord_server::node::{
     self, Extras, Settings,
-    settings::{SECRET_VARIABLE, Setting},
+    settings::{ROOT_PASSWORD_VARIABLE, SECRET_VARIABLE, Setting},
     values,
 };
 use tracing::warn;
@@ -64,10 +64,11 @@ SIGHUP. If they can't be used, the node logs why and keeps the previous ones. SI
 and SIGINT (Ctrl-C) stop the node gracefully; a leader first transfers leadership. Under
 systemd, use Type=notify.
 
-By default, clients are served on this machine only and without TLS. They are
-authenticated only after `quorate auth enable`. The client port also serves etcd's
-HTTP/JSON gateway, /version, /health, /livez, /readyz and /metrics, which needs no
-authentication. With --id, metrics need --metrics or --listen-metrics-urls.
+Clients on other machines are served only with a login or a client certificate, unless
+--allow-anonymous is set. QUORATE_ROOT_PASSWORD or --root-password-file creates the user
+root and enables authentication. The client port also serves etcd's HTTP/JSON gateway,
+/version, /health, /livez, /readyz and /metrics. With --id, metrics need --metrics or
+--listen-metrics-urls.
 
 RUST_LOG sets the log filter (default: info). RUST_LOG=info,quorate::trace=debug shows
 which trace a log line belongs to. --otlp needs a build with `--features otel`.
@@ -111,6 +112,7 @@ impl Args {
         let extras = sources.extras()?;
 
         let variables = variables::environment();
+        settings.launch.has_root_password_variable = variables.contains_key(ROOT_PASSWORD_VARIABLE);
         let mut known = known_variables();
         if self.flags.config.is_none() {
             // A file that is not read may be the one that turns TLS on.
@@ -139,10 +141,7 @@ fn unread_variables(names: &[String], is_manual: bool, has_archive: bool) -> Vec
         (!found.is_empty()).then(|| found.join(", "))
     };
     let etcd = list(&|name| name.starts_with("ETCD_")).map(|names| {
-        format!(
-            "`quorate serve` ignores etcd's variables, including their security settings: {names}; run `quorate etcd` \
-             to apply them"
-        )
+        format!("`quorate serve` ignores etcd's variables: {names}; run `quorate etcd` to apply them")
     });
     let known = known_variables();
     let unknown = list(&|name| name.starts_with("QUORATE_") && known.is_unknown(name))
@@ -157,12 +156,15 @@ fn unread_variables(names: &[String], is_manual: bool, has_archive: bool) -> Vec
 fn known_variables() -> Known {
     let settings = Setting::ALL.iter().map(Setting::variable);
     Known {
-        prefixes: &["QUORATE_"],
+        prefixes: &["QUORATE_", "ETCD_"],
         read: settings
             .clone()
-            .chain([SECRET_VARIABLE, CONFIG_VARIABLE, KEY_VARIABLE].map(String::from))
+            .chain([SECRET_VARIABLE, ROOT_PASSWORD_VARIABLE, CONFIG_VARIABLE, KEY_VARIABLE].map(String::from))
             .collect(),
-        security: settings.filter(|name| name.contains("_TLS_")).collect(),
+        security: settings
+            .filter(|name| name.contains("_TLS_") || name.contains("_PASSWORD_"))
+            .chain([ROOT_PASSWORD_VARIABLE.to_owned()])
+            .collect(),
     }
 }
 

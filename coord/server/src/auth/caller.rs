@@ -16,12 +16,13 @@ use quorate_coord_machine::{AuthError, Command, FIRST_VERSION, KvError, Machine,
 use tonic::{Request, Status};
 
 use super::{
-    ClientName,
+    Identity, Trust,
     password::PasswordHasher,
     token::{InvalidToken, Tokens},
 };
 use crate::{
     context::{Context, ReadOptions, Recency},
+    http::hosts::FOREIGN_HOST,
     status::{of_proposal, of_request},
 };
 
@@ -31,6 +32,11 @@ static TOKEN: [HeaderName; 2] = [HeaderName::from_static("token"), AUTHORIZATION
 /// An optional prefix of the token.
 const BEARER: &[u8] = b"Bearer ";
 
+/// The text of a refusal in protected mode.
+const PROTECTED_MODE: &str = "quorate: authentication is disabled, so this node serves only clients on its own machine, at a \
+    loopback address. Start it with QUORATE_ROOT_PASSWORD and log in as root, require client certificates, or let in \
+    everyone who reaches the port with --allow-anonymous";
+
 /// How many times a command is proposed if its author was missing or out of date.
 const MAX_ATTEMPTS: u8 = 4;
 
@@ -39,49 +45,96 @@ const MAX_ATTEMPTS: u8 = 4;
 pub(crate) struct Caller {
     token: Option<HeaderValue>,
     name: Option<Arc<str>>,
+    trust: Trust,
     /// A login that another protocol has verified.
     login: Option<Arc<Author>>,
 }
 
 impl Caller {
-    pub(crate) fn new(headers: &HeaderMap, name: Option<&ClientName>) -> Self {
+    pub(crate) fn new(headers: &HeaderMap, Identity { name, trust }: Identity) -> Self {
         let token = TOKEN.iter().find_map(|name| headers.get(name)).cloned();
-        Self { token, name: name.and_then(|ClientName(name)| name.clone()), login: None }
+        Self { token, name, trust, login: None }
     }
 
-    /// Returns a caller who proved to be `user` at auth revision `revision`.
-    #[cfg_attr(not(any(feature = "queue", feature = "stream")), allow(dead_code))]
-    pub(crate) fn logged_in(user: String, revision: u64) -> Self {
-        Self { token: None, name: None, login: Some(Arc::new(Author { user, revision })) }
+    /// Returns this caller after it has proved to be `user` at auth revision `revision`.
+    pub(crate) fn logged_in(&self, user: String, revision: u64) -> Self {
+        Self { token: None, name: None, trust: self.trust, login: Some(Arc::new(Author { user, revision })) }
+    }
+}
+
+/// Why a caller is not served.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Refusal {
+    Token(InvalidToken),
+    /// Authentication is disabled, and the caller is not trusted.
+    Untrusted(Trust),
+}
+
+impl Refusal {
+    /// Returns whether a newer state may accept the caller.
+    const fn may_be_outdated(self) -> bool {
+        matches!(self, Self::Token(InvalidToken::FutureRevision) | Self::Untrusted(_))
+    }
+
+    fn status(self) -> Status {
+        match self {
+            Self::Token(_) => of_request(&AuthError::InvalidAuthToken.into()),
+            Self::Untrusted(Trust::ForeignHost) => Status::permission_denied(FOREIGN_HOST),
+            Self::Untrusted(Trust::Remote | Trust::Trusted) => Status::permission_denied(PROTECTED_MODE),
+        }
     }
 }
 
 /// A node's state for verifying credentials.
 #[derive(Debug)]
 pub(crate) struct Authenticator {
-    /// Whether authentication was enabled at the last check. While this is false, commands are proposed
-    /// without an author. If it is out of date, the command is refused at apply time and retried with one.
+    /// Whether authentication was enabled at the last check. While this is false, the commands of admitted callers are
+    /// proposed without an author. If it is out of date, the command is refused at apply time and retried with one.
     enabled: AtomicBool,
+    cluster: u64,
+    allow_anonymous: bool,
     tokens: Tokens,
     pub(crate) passwords: PasswordHasher,
 }
 
 impl Authenticator {
-    pub(crate) fn new(token_lifetime: std::time::Duration) -> Self {
+    pub(crate) fn new(cluster: u64, token_lifetime: std::time::Duration, allow_anonymous: bool) -> Self {
         Self {
             enabled: AtomicBool::new(false),
+            cluster,
+            allow_anonymous,
             tokens: Tokens::new(token_lifetime),
             passwords: PasswordHasher::new(),
         }
     }
 
-    /// Resolves the caller against this state. Returns an empty author if authentication is disabled.
-    fn author(&self, caller: &Caller, machine: &Machine) -> Result<Author, InvalidToken> {
-        let key = machine.token_key();
-        if self.enabled.load(Relaxed) != key.is_some() {
-            self.enabled.store(key.is_some(), Relaxed);
+    /// Returns whether the caller is served while authentication is disabled.
+    pub(crate) const fn admits(&self, caller: &Caller) -> bool {
+        match caller.trust {
+            Trust::Trusted => true,
+            Trust::Remote => self.allow_anonymous,
+            Trust::ForeignHost => false,
         }
-        let Some(key) = key else { return Ok(Author::default()) };
+    }
+
+    /// Resolves the caller against this state. Returns an empty author if authentication is disabled.
+    fn author(&self, caller: &Caller, machine: &Machine) -> Result<Author, Refusal> {
+        let is_enabled = machine.auth_enabled();
+        if self.enabled.load(Relaxed) != is_enabled {
+            self.enabled.store(is_enabled, Relaxed);
+        }
+
+        if is_enabled {
+            self.identify(caller, machine).map_err(Refusal::Token)
+        } else if self.admits(caller) {
+            Ok(Author::default())
+        } else {
+            Err(Refusal::Untrusted(caller.trust))
+        }
+    }
+
+    /// Verifies the caller's credentials. Returns an empty author if it has none.
+    fn identify(&self, caller: &Caller, machine: &Machine) -> Result<Author, InvalidToken> {
         let revision = machine.auth_revision();
         let user = match (&caller.token, &caller.name, &caller.login) {
             (_, _, Some(login)) if login.revision > revision => return Err(InvalidToken::FutureRevision),
@@ -89,11 +142,7 @@ impl Authenticator {
             (_, _, Some(_)) => return Err(InvalidToken::Rejected),
             (Some(token), ..) => {
                 let token = token.as_bytes();
-                let claim = self.tokens.open(token.strip_prefix(BEARER).unwrap_or(token), key, revision)?;
-                if !machine.still_knows(&claim.user, claim.revision) {
-                    return Err(InvalidToken::Rejected);
-                }
-                claim.user
+                self.tokens.open(token.strip_prefix(BEARER).unwrap_or(token), machine, self.cluster)?
             }
             (None, Some(name), _) => name.to_string(),
             (None, None, _) => return Ok(Author::default()),
@@ -105,7 +154,7 @@ impl Authenticator {
 impl Context {
     /// Extracts the credentials for [`Context::read_as`] and [`Context::propose_as`].
     pub(crate) fn caller<T>(&self, request: &Request<T>) -> Caller {
-        Caller::new(request.metadata().as_ref(), request.extensions().get())
+        Caller::new(request.metadata().as_ref(), request.extensions().get().cloned().unwrap_or_default())
     }
 
     /// Returns whether this node's state has authentication enabled.
@@ -117,6 +166,11 @@ impl Context {
     /// Returns whether authentication was enabled when a caller was last resolved.
     pub(crate) fn auth_was_enabled(&self) -> bool {
         self.authenticator.enabled.load(Relaxed)
+    }
+
+    /// Returns whether a write of this caller needs no look at the state before it is proposed.
+    pub(crate) fn may_skip_author(&self, caller: &Caller) -> bool {
+        !self.auth_was_enabled() && self.authenticator.admits(caller)
     }
 
     /// Like [`Context::read`], but also passes the caller, resolved against the same state. `read` must check
@@ -131,8 +185,8 @@ impl Context {
         // Boxed because it passes through several nested futures, each of which reserves space for it.
         let looked_up = |read| Box::new(look_up(&self.authenticator, caller, read));
         let answer = match self.read(options, looked_up(read)).await? {
-            // The token is newer than this node's state.
-            Err((InvalidToken::FutureRevision, read)) if options.recency != Recency::Linearizable => {
+            // The token may be newer than this node's state, or authentication may have just been enabled.
+            Err((refusal, read)) if refusal.may_be_outdated() && options.recency != Recency::Linearizable => {
                 Box::pin(
                     self.read(ReadOptions { recency: Recency::Linearizable, ..options }, looked_up(read)),
                 )
@@ -140,7 +194,20 @@ impl Context {
             }
             answer => answer,
         };
-        answer.map_err(|_unread| of_request(&AuthError::InvalidAuthToken.into()))
+        answer.map_err(|(refusal, _unread)| refusal.status())
+    }
+
+    /// Like [`Context::read_as`], but uses local state however old it is, and so never waits for a quorum.
+    pub(crate) async fn read_locally_as<R: Send + 'static>(
+        &self,
+        caller: &Caller,
+        read: impl FnOnce(&Machine, &Author) -> R + Send + 'static,
+    ) -> Result<R, Status> {
+        let (authenticator, caller) = (self.authenticator.clone(), caller.clone());
+        let read = move |machine: &Machine| {
+            authenticator.author(&caller, machine).map(|author| read(machine, &author))
+        };
+        self.read_local(read).await?.map_err(Refusal::status)
     }
 
     /// Fails unless the caller has the `root` role.
@@ -187,7 +254,7 @@ impl Context {
         caller: &Caller,
         command: Command,
     ) -> impl Future<Output = Result<Reply, Status>> + Send {
-        let plain = command.format() <= FIRST_VERSION && !self.authenticator.enabled.load(Relaxed);
+        let plain = command.format() <= FIRST_VERSION && self.may_skip_author(caller);
         let (mut payload, signed) = if plain {
             (command.encode_as(Author::default()), None)
         } else {
@@ -222,7 +289,7 @@ impl Context {
         if format > FIRST_VERSION && self.read(Recency::Applied, move |it| Ok(admits(it))).await?.is_err() {
             self.read(Recency::OwnWrites, admits).await?;
         }
-        if !self.authenticator.enabled.load(Relaxed) {
+        if self.may_skip_author(caller) {
             return Ok(command.encode_as(Author::default()));
         }
 
@@ -247,19 +314,19 @@ impl Context {
     }
 }
 
-/// Wraps `read` to run with the resolved caller. If the token is invalid, `read` is returned unused.
+/// Wraps `read` to run with the resolved caller. If the caller is refused, `read` is returned unused.
 fn look_up<R, F>(
     authenticator: &Arc<Authenticator>,
     caller: &Caller,
     read: F,
-) -> impl FnOnce(&Machine) -> Result<Result<R, (InvalidToken, F)>, KvError> + use<R, F>
+) -> impl FnOnce(&Machine) -> Result<Result<R, (Refusal, F)>, KvError> + use<R, F>
 where
     F: FnOnce(&Machine, &Author) -> Result<R, KvError>,
 {
     let (authenticator, caller) = (authenticator.clone(), caller.clone());
     move |machine| match authenticator.author(&caller, machine) {
         Ok(author) => read(machine, &author).map(Ok),
-        Err(invalid) => Ok(Err((invalid, read))),
+        Err(refusal) => Ok(Err((refusal, read))),
     }
 }
 
@@ -275,7 +342,7 @@ mod tests {
 
     fn of<T>(name: Option<&str>, token: Option<&str>, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.extensions_mut().insert(ClientName(name.map(Into::into)));
+        request.extensions_mut().insert(Identity { name: name.map(Into::into), trust: Trust::Trusted });
         if let Some(token) = token {
             request.metadata_mut().insert("token", token.parse().unwrap());
         }

@@ -15,7 +15,7 @@ const COST: u32 = 10;
 const LEAST_COST: u32 = 4;
 
 /// bcrypt ignores input beyond this length.
-const MAX_BYTES: usize = 72;
+pub(crate) const MAX_BYTES: usize = 72;
 
 /// The maximum number of queued and running operations.
 const MAX_WAITING: usize = 256;

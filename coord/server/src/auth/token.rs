@@ -3,7 +3,8 @@
 //! A token is signed with a key in the replicated state, so every node can verify it and tokens need no
 //! replication. It names the user, the auth revision and the time of the login. As in etcd, it is valid for
 //! the token lifetime after its last use; each node tracks use separately. It becomes invalid at once if
-//! the user is deleted or changes password, or if authentication is disabled.
+//! the user is deleted or changes password, or if authentication is disabled. A token of the console also
+//! ends when its user logs out.
 //!
 //! Clock skew between nodes makes a token appear older or younger than it is.
 
@@ -15,6 +16,7 @@ use std::{
 
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use quorate_coord_api::pb::command::Secret;
+use quorate_coord_machine::Machine;
 use ring::hmac::{HMAC_SHA256, Key, sign, verify};
 
 /// How long an unused token stays valid by default, as in etcd.
@@ -36,20 +38,51 @@ pub(crate) struct Claim {
     pub(crate) revision: u64,
     /// The time of issue, in Unix seconds.
     issued: u64,
+    /// The token is valid until its user has logged out more often than this.
+    pub(crate) max_logouts: u64,
 }
 
 impl Claim {
     /// Creates a claim issued now.
-    pub(crate) fn new(user: String, revision: u64) -> Self {
-        Self { user, revision, issued: now() }
+    pub(crate) fn new(user: String, revision: u64, max_logouts: u64) -> Self {
+        Self { user, revision, issued: now(), max_logouts }
     }
 
-    pub(crate) fn sign(&self, key: &Secret) -> String {
-        let mut token =
-            [&self.revision.to_le_bytes(), &self.issued.to_le_bytes(), self.user.as_bytes()].concat();
-        let mac = sign(&Key::new(HMAC_SHA256, &key.bytes), &token);
+    pub(crate) fn sign(&self, signer: &Signer) -> String {
+        let numbers = [self.revision, self.issued, self.max_logouts].map(u64::to_le_bytes);
+        let mut token = [numbers.as_flattened(), self.user.as_bytes()].concat();
+        let mac = sign(&signer.key(), &signer.message(&token));
         token.extend_from_slice(mac.as_ref());
         BASE64_URL_SAFE_NO_PAD.encode(token)
+    }
+}
+
+/// What signs the tokens of one user.
+///
+/// A copy of the cluster has the same key, so the signature also covers what sets the copy apart. One that is restored
+/// from a backup has another cluster id. One that is made of disk images has not, but a password that was set there has
+/// another hash.
+#[derive(Clone, Debug)]
+pub(crate) struct Signer {
+    key: Secret,
+    cluster: u64,
+    password_hash: Secret,
+}
+
+impl Signer {
+    /// Returns `None` if authentication is disabled, or the user has no password.
+    pub(crate) fn of(machine: &Machine, cluster: u64, user: &str) -> Option<Self> {
+        let key = machine.token_key()?.clone();
+        Some(Self { key, cluster, password_hash: machine.password_of(user)?.clone() })
+    }
+
+    fn key(&self) -> Key {
+        Key::new(HMAC_SHA256, &self.key.bytes)
+    }
+
+    fn message(&self, payload: &[u8]) -> Vec<u8> {
+        let numbers = [self.cluster, self.password_hash.bytes.len() as u64].map(u64::to_le_bytes);
+        [numbers.as_flattened(), &self.password_hash.bytes, payload].concat()
     }
 }
 
@@ -80,19 +113,31 @@ impl Tokens {
         Self { lifetime, used: Mutex::default() }
     }
 
-    /// Verifies a token against a state with this key and auth revision, and returns its claim.
-    pub(crate) fn open(&self, token: &[u8], key: &Secret, revision: u64) -> Result<Claim, InvalidToken> {
-        self.open_at(now(), token, key, revision)
+    /// Verifies a token against the state of `cluster`, and returns its user.
+    pub(crate) fn open(&self, token: &[u8], machine: &Machine, cluster: u64) -> Result<String, InvalidToken> {
+        let signer = |claim: &Claim| {
+            let has_ended = !machine.still_knows(&claim.user, claim.revision)
+                || machine.logouts_of(&claim.user) > claim.max_logouts;
+            Signer::of(machine, cluster, &claim.user).filter(|_| !has_ended)
+        };
+        self.open_at(now(), token, signer, machine.auth_revision()).map(|claim| claim.user)
     }
 
-    fn open_at(&self, now: u64, token: &[u8], key: &Secret, revision: u64) -> Result<Claim, InvalidToken> {
+    fn open_at(
+        &self,
+        now: u64,
+        token: &[u8],
+        signer: impl FnOnce(&Claim) -> Option<Signer>,
+        revision: u64,
+    ) -> Result<Claim, InvalidToken> {
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(token).map_err(|_none| InvalidToken::Rejected)?;
         let (payload, mac) = bytes.split_last_chunk::<MAC>().ok_or(InvalidToken::Rejected)?;
         let claim = Claim::parse(payload).ok_or(InvalidToken::Rejected)?;
         if claim.revision > revision {
             return Err(InvalidToken::FutureRevision);
         }
-        verify(&Key::new(HMAC_SHA256, &key.bytes), payload, mac).map_err(|_forged| InvalidToken::Rejected)?;
+        let signer = signer(&claim).ok_or(InvalidToken::Rejected)?;
+        verify(&signer.key(), &signer.message(payload), mac).map_err(|_forged| InvalidToken::Rejected)?;
         // Times are whole seconds, so `<` would expire a token up to a second early.
         let lives = |since: u64| now <= since.saturating_add(self.lifetime.as_secs());
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
@@ -113,9 +158,11 @@ impl Tokens {
 impl Claim {
     fn parse(payload: &[u8]) -> Option<Self> {
         let (revision, rest) = payload.split_first_chunk()?;
-        let (issued, user) = rest.split_first_chunk()?;
+        let (issued, rest) = rest.split_first_chunk()?;
+        let (max_logouts, user) = rest.split_first_chunk()?;
         let user = std::str::from_utf8(user).ok()?.to_owned();
-        Some(Self { user, revision: u64::from_le_bytes(*revision), issued: u64::from_le_bytes(*issued) })
+        let [revision, issued, max_logouts] = [*revision, *issued, *max_logouts].map(u64::from_le_bytes);
+        Some(Self { user, revision, issued, max_logouts })
     }
 }
 
@@ -127,24 +174,32 @@ fn now() -> u64 {
 mod tests {
     use super::*;
 
-    fn key(byte: u8) -> Secret {
+    fn secret(byte: u8) -> Secret {
         Secret { bytes: vec![byte; 32].into() }
+    }
+
+    fn key(byte: u8) -> Signer {
+        Signer { key: secret(byte), cluster: 1, password_hash: secret(0) }
     }
 
     const ISSUED: u64 = 1_000_000;
 
     fn claim() -> Claim {
-        Claim { user: "alice".into(), revision: 7, issued: ISSUED }
+        Claim { user: "alice".into(), revision: 7, issued: ISSUED, max_logouts: 3 }
     }
 
     #[test]
     fn a_token_names_its_user_and_cannot_be_forged() {
         let tokens = Tokens::new(TOKEN_LIFETIME);
         let token = claim().sign(&key(1));
-        let open = |token: &str, key, revision| tokens.open_at(ISSUED, token.as_bytes(), &key, revision);
+        let open =
+            |token: &str, key, revision| tokens.open_at(ISSUED, token.as_bytes(), |_| Some(key), revision);
         assert_eq!(open(&token, key(1), 7), Ok(claim()));
         assert_eq!(open(&token, key(1), 9), Ok(claim()));
         assert_eq!(open(&token, key(2), 7), Err(InvalidToken::Rejected));
+        for copy in [Signer { cluster: 2, ..key(1) }, Signer { password_hash: secret(9), ..key(1) }] {
+            assert_eq!(open(&token, copy, 7), Err(InvalidToken::Rejected));
+        }
         assert_eq!(open(&token, key(1), 6), Err(InvalidToken::FutureRevision));
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(&token).unwrap();
         for at in 0..bytes.len() {
@@ -162,7 +217,8 @@ mod tests {
     fn each_use_extends_a_tokens_lifetime() {
         let token = claim().sign(&key(1));
         let tokens = Tokens::new(TOKEN_LIFETIME);
-        let good = |tokens: &Tokens, at| tokens.open_at(ISSUED + at, token.as_bytes(), &key(1), 7).is_ok();
+        let good =
+            |tokens: &Tokens, at| tokens.open_at(ISSUED + at, token.as_bytes(), |_| Some(key(1)), 7).is_ok();
         assert!(good(&tokens, 300));
         // This node has never seen the token used.
         assert!(!good(&Tokens::new(TOKEN_LIFETIME), 301));
@@ -181,7 +237,7 @@ mod tests {
         let tokens = Tokens::new(TOKEN_LIFETIME);
         let open = |n: u64, at: u64| {
             let claim = Claim { revision: n, issued: at, ..claim() };
-            tokens.open_at(at, claim.sign(&key(1)).as_bytes(), &key(1), u64::MAX).unwrap();
+            tokens.open_at(at, claim.sign(&key(1)).as_bytes(), |_| Some(key(1)), u64::MAX).unwrap();
         };
         let count = || tokens.used.lock().unwrap().last.len();
         (0..MAX_USED as u64 + 10).for_each(|n| open(n, ISSUED));

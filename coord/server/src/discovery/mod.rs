@@ -1,6 +1,5 @@
 //! Serves the instances under the service prefix over DNS and to Prometheus.
 
-mod basic_auth;
 #[cfg(feature = "dns")]
 mod dns;
 mod prometheus;

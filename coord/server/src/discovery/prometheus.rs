@@ -1,7 +1,7 @@
 //! Prometheus's HTTP service discovery: one target group for each instance that the caller may read.
 
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, header, request::Parts};
+use http::{Method, Request, Response, StatusCode, request::Parts};
 use quorate_coord_api::{
     Get,
     pb::command::Author,
@@ -9,12 +9,13 @@ use quorate_coord_api::{
 };
 use quorate_coord_machine::Machine;
 use serde_json::{Value, json};
-use tonic::{Code, Status, body::Body};
+use tonic::{Status, body::Body};
 
-use super::{basic_auth, record_malformed};
+use super::record_malformed;
 use crate::{
-    context::Context,
-    http::pages::{ok, only_get, text, with},
+    auth::basic,
+    context::{Context, Recency},
+    http::pages::{ok, only_get, text},
 };
 
 /// The path of Prometheus's HTTP service discovery.
@@ -57,24 +58,16 @@ pub(crate) async fn prometheus(context: &Context, request: Request<Body>) -> Res
         Ok(filter) => filter,
         Err(why) => return text(StatusCode::BAD_REQUEST, why + "\n"),
     };
-    let status = match targets(context, &request, filter).await {
-        Ok(groups) => return ok("application/json", groups),
-        Err(status) => status,
-    };
-    let message = format!("{}\n", status.message());
-    match status.code() {
-        // etcd's codes for missing or wrong credentials, and for an invalid token.
-        Code::InvalidArgument | Code::Unauthenticated => {
-            with(header::WWW_AUTHENTICATE, "Basic realm=\"quorate\"", text(StatusCode::UNAUTHORIZED, message))
-        }
-        _ => text(StatusCode::SERVICE_UNAVAILABLE, message),
+    match targets(context, &request, filter).await {
+        Ok(groups) => ok("application/json", groups),
+        Err(status) => basic::refusal(&status),
     }
 }
 
 /// The read is linearizable. If it fails, Prometheus keeps the targets that it has.
 async fn targets(context: &Context, request: &Parts, filter: Filter) -> Result<Bytes, Status> {
     let _permit = context.admit()?;
-    let caller = basic_auth::caller(context, &request.headers, request.extensions.get()).await?;
+    let caller = basic::caller(context, request, Recency::Linearizable).await?;
     let user = |machine: &Machine, author: &Author| machine.is_user(author).map(|()| author.clone());
     let author = context.read_as(&caller, false, user).await?;
     let (prefix, is_complete) = (context.service_prefix.clone(), filter.service.is_none());

@@ -1,7 +1,8 @@
-//! Refuses browser requests for host names that are not this node's.
+//! Finds the HTTP requests for host names that are not this node's.
 //!
 //! A web page can make its own name resolve to this node's address (DNS rebinding). The browser then treats the node as
-//! part of the page's origin. Without TLS or authentication, only the `Host` header shows that.
+//! part of the page's origin. Without TLS or authentication, only the `Host` header shows that. A page controls
+//! most other headers, so every request is checked, whoever seems to send it.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -9,8 +10,8 @@ use http::{HeaderMap, Uri, header, uri::Authority};
 use rustix::system::uname;
 
 /// The body of a refusal.
-pub(crate) const FOREIGN_HOST: &str = "quorate: browsers may not use this host name. Use the node's address, or allow \
-    the name with --allowed-hosts (`quorate etcd`: --host-whitelist)";
+pub(crate) const FOREIGN_HOST: &str = "quorate: the Host header is not a name of this node, so a web page may have sent \
+    this request. Use the node's IP address, or allow the name with --allowed-hosts (`quorate etcd`: --host-whitelist)";
 
 /// The names of this node, besides IP addresses and `localhost`. `*` stands for any name.
 #[derive(Clone, Debug, Default)]
@@ -27,14 +28,15 @@ impl Hosts {
         Self(hosts.collect())
     }
 
-    /// Returns whether a browser sent this request to a name that is not this node's.
+    /// Returns whether a request is for a name that is not this node's.
     pub(crate) fn refuses(&self, uri: &Uri, headers: &HeaderMap) -> bool {
-        if !is_from_browser(headers) {
-            return false;
-        }
         let authority = uri.authority().map(|authority| authority.as_str().as_bytes());
-        let host = authority.or_else(|| Some(headers.get(header::HOST)?.as_bytes())).and_then(host_of);
-        !self.0.iter().any(|name| name == "*") && !host.is_some_and(|host| self.contains(&host))
+        let Some(host) = authority.or_else(|| Some(headers.get(header::HOST)?.as_bytes())) else {
+            // Health checks of HTTP/1.0 name no host, and a page cannot omit it.
+            return false;
+        };
+        let allows_any = self.0.iter().any(|name| name == "*");
+        !allows_any && !host_of(host).is_some_and(|host| self.contains(&host))
     }
 
     fn contains(&self, host: &str) -> bool {
@@ -56,53 +58,28 @@ fn host_of(authority: &[u8]) -> Option<String> {
     Some(Authority::try_from(authority).ok()?.host().trim_end_matches('.').to_ascii_lowercase())
 }
 
-/// A browser sends `Origin` with every request that can change data. A plaintext GET may have only its user agent and
-/// language, which other programs that call themselves Mozilla do not both send.
-fn is_from_browser(headers: &HeaderMap) -> bool {
-    let is_mozilla =
-        headers.get(header::USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
-    headers.contains_key(header::ORIGIN)
-        || headers.contains_key(header::REFERER)
-        || headers.contains_key("sec-fetch-site")
-        || is_mozilla && headers.contains_key(header::ACCEPT_LANGUAGE)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn refuses(names: &[&str], host: &str, headers: &[(&'static str, &str)]) -> bool {
-        let mut request = http::Request::get("/").header(header::HOST, host);
-        for (name, value) in headers {
-            request = request.header(*name, *value);
-        }
-        let (names, request): (Vec<String>, _) =
-            (names.iter().map(ToString::to_string).collect(), request.body(()).unwrap());
+    fn refuses(names: &[&str], host: &str) -> bool {
+        let request = http::Request::get("/").header(header::HOST, host).body(()).unwrap();
+        let names = Vec::from_iter(names.iter().map(ToString::to_string));
         Hosts::new(&names).refuses(request.uri(), request.headers())
     }
 
     #[test]
-    fn a_browser_may_use_only_addresses_and_known_names() {
-        let (names, page) = (["http://N1.example:2379/", "n1:2380"], [("origin", "http://any")]);
+    fn a_request_may_use_only_addresses_and_known_names() {
+        let names = ["http://N1.example:2379/", "n1:2380"];
         for own in ["127.0.0.1:1", "[::1]:1", "10.1.2.3", "localhost:1", "a.localhost", "n1.EXAMPLE.:9", "n1"]
         {
-            assert!(!refuses(&names, own, &page), "{own}");
+            assert!(!refuses(&names, own), "{own}");
         }
         for other in ["other.example:1", "127.0.0.1.example", "localhost.example", "x.n1.example", "a b", ""]
         {
-            assert!(refuses(&names, other, &page), "{other}");
-            assert!(!refuses(&["*"], other, &page), "{other}");
+            assert!(refuses(&names, other), "{other}");
+            assert!(!refuses(&["*"], other), "{other}");
         }
-    }
-
-    #[test]
-    fn only_browsers_are_refused() {
-        let mozilla = ("user-agent", "Mozilla/5.0");
-        assert!(refuses(&[], "other.example", &[mozilla, ("accept-language", "en")]));
-        assert!(refuses(&[], "other.example", &[("sec-fetch-site", "same-origin")]));
-        // curl, PowerShell and Node.js.
-        for headers in [&[][..], &[mozilla], &[("accept-language", "*"), ("sec-fetch-mode", "cors")]] {
-            assert!(!refuses(&[], "other.example", headers), "{headers:?}");
-        }
+        assert!(!Hosts::default().refuses(&Uri::from_static("/"), &HeaderMap::new()));
     }
 }

@@ -1,15 +1,24 @@
 //! etcd's version, health and metrics pages on the client port.
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri, header};
+use http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri, header, request::Parts};
 use http_body_util::Full;
-use quorate_coord_api::pb::etcdserverpb::{AlarmMember, AlarmType};
+use quorate_coord_api::pb::{
+    command::Author,
+    etcdserverpb::{AlarmMember, AlarmType},
+};
+use quorate_coord_machine::Machine;
 use quorate_runtime_tokio::Stalled;
 use tokio::task::spawn_blocking;
-use tonic::{Status, body::Body};
+use tonic::{Code, Status, body::Body};
 
 use super::commit_monitor::CommitMonitor;
-use crate::{ETCD_API_VERSION, ETCD_CLUSTER_VERSION, context::Context, metrics::Page};
+use crate::{
+    ETCD_API_VERSION, ETCD_CLUSTER_VERSION,
+    auth::basic,
+    context::{Context, Recency},
+    metrics::{Names, Page},
+};
 
 /// The state that the pages report on.
 #[derive(Clone, Debug)]
@@ -26,7 +35,8 @@ impl Pages {
     }
 
     /// Serves any request that is neither gRPC nor for the gateway.
-    pub(crate) async fn answer(&self, method: &Method, uri: &Uri) -> Response<Body> {
+    pub(crate) async fn answer(&self, request: &Parts) -> Response<Body> {
+        let Parts { method, uri, .. } = request;
         let path = uri.path();
         let checks = Check::at(path);
         let is_page = matches!(path, "/version" | "/health") || path == "/metrics" && self.metrics.is_some();
@@ -39,9 +49,36 @@ impl Pages {
         match path {
             "/version" => version(),
             "/health" => self.health(uri).await,
-            "/metrics" => render(self.metrics.clone()).await,
+            "/metrics" => Box::pin(self.metrics(request)).await,
             _ => self.run_checks(checks.unwrap_or_default(), uri).await,
         }
+    }
+
+    /// Serves `/metrics`. It needs no login, except for the names of queues and streams.
+    async fn metrics(&self, request: &Parts) -> Response<Body> {
+        let is_wrong_login =
+            |status: &Status| matches!(status.code(), Code::InvalidArgument | Code::Unauthenticated);
+        let names = match self.readable_names(request).await {
+            Ok(names) => names,
+            Err(status) if is_wrong_login(&status) => return basic::refusal(&status),
+            Err(_) => Names::None,
+        };
+        render(self.metrics.clone(), names).await
+    }
+
+    /// Uses local state, because metrics matter most while there is no quorum.
+    async fn readable_names(&self, request: &Parts) -> Result<Names, Status> {
+        // A node that has not reached a quorum since it started does not know the users.
+        if !self.context.is_current() {
+            return Ok(Names::None);
+        }
+
+        let caller = basic::caller(&self.context, request, Recency::Applied).await?;
+        self.context
+            .read_locally_as(&caller, |machine: &Machine, author: &Author| {
+                Names::ReadableBy(author.clone(), Box::new(machine.clone()))
+            })
+            .await
     }
 
     /// Serves `/health`, a single verdict for load balancers and older etcd tools.
@@ -172,9 +209,9 @@ impl Check {
 }
 
 /// Serves `/metrics`.
-pub(crate) async fn render(page: Option<Page>) -> Response<Body> {
+pub(crate) async fn render(page: Option<Page>, names: Names) -> Response<Body> {
     // Rendering many series is slow, and this thread also serves clients.
-    let rendered = spawn_blocking(move || page.as_ref().map(Page::render).unwrap_or_default());
+    let rendered = spawn_blocking(move || page.map(|page| page.render_with(&names)).unwrap_or_default());
     text(StatusCode::OK, rendered.await.unwrap_or_default())
 }
 

@@ -135,7 +135,7 @@ impl Context {
         self.await_version(if request.is_revised() { REVISED_MESSAGING_FORMAT } else { MESSAGING_FORMAT })
             .await?;
         let mut response = None;
-        if prepare::only_writes(&request) && !self.auth_was_enabled() {
+        if prepare::only_writes(&request) && self.may_skip_author(caller) {
             let _admitted = self.admit()?;
             response = self.propose_messaging(Author::default(), request.clone(), 0).await?;
         }

@@ -7,8 +7,8 @@ use prost::Message as _;
 use quorate_coord_api::pb::{
     command::Secret,
     messaging::{
-        ExecuteRequest, Operation, QueueOperation, StreamOperation, access_key_operation, operation::Target,
-        queue_operation::Action as Queue, stream_operation::Action as Stream,
+        ExecuteRequest, Label, Operation, QueueOperation, StreamOperation, access_key_operation,
+        operation::Target, queue_operation::Action as Queue, stream_operation::Action as Stream,
     },
 };
 use quorate_coord_machine::{KvError, is_read_only};
@@ -38,6 +38,13 @@ pub(super) fn prepare(request: &mut ExecuteRequest, limits: &Limits) -> Result<(
                 let content = content.filter(|_| queue.ends_with(".fifo"));
                 send.body_digest =
                     content.map(|it| hex(digest(&SHA256, &it.body).as_ref())).unwrap_or_default();
+            }
+            Some(Target::Queue(QueueOperation {
+                action: Some(Queue::Create(change) | Queue::Update(change)),
+                ..
+            })) => {
+                let checked = change.annotations.iter().try_for_each(Label::check_annotation);
+                checked.map_err(|why| Status::invalid_argument(format!("quorate: {why}")))?;
             }
             Some(Target::AccessKey(key)) if key.action() == access_key_operation::Action::Create => {
                 key.id = format!("QK{}", random_hex::<9>()?.to_uppercase());

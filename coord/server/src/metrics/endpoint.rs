@@ -13,16 +13,21 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use quorate_runtime_tokio::metrics::names::{COUNT_BUCKETS, SECONDS_BUCKETS};
 use tokio::{net::TcpListener, task::JoinHandle, time::sleep};
 
-use super::{describe, etcd::Aliases, listener, messaging, names};
-use crate::Hosts;
+use super::{
+    describe,
+    etcd::Aliases,
+    messaging::{self, Names},
+    names,
+};
+use crate::{Hosts, Listener, Monitor};
 
 /// How often histogram buffers are drained, which keeps them small.
 const UPKEEP: Duration = Duration::from_secs(1);
 
 /// Serves the process's metrics at `http://ADDRESS/metrics` in the Prometheus text format.
 ///
-/// The endpoint has no TLS and no authentication. Dropping it stops the server, but metrics are recorded for
-/// the life of the process.
+/// The endpoint has no TLS, and shows the names of queues and streams only to clients on this machine. Dropping it
+/// stops the server, but metrics are recorded for the life of the process.
 #[doc(alias = "exporter")]
 #[derive(Debug)]
 pub struct Endpoint {
@@ -42,8 +47,13 @@ impl Page {
     /// Renders the current metrics in the Prometheus text format.
     #[must_use]
     pub fn render(&self) -> String {
+        self.render_with(&Names::All)
+    }
+
+    /// Like [`Page::render`], but with only those series of queues and streams that `names` allows.
+    pub(crate) fn render_with(&self, names: &Names) -> String {
         let mut text = self.handle.render();
-        messaging::render(&mut text);
+        messaging::render(&mut text, names);
         let retired = self.retired.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if retired.is_empty() {
             return text;
@@ -110,16 +120,21 @@ impl Endpoint {
     /// # Errors
     /// Fails if the address cannot be bound, another recorder is installed, or there is no tokio runtime.
     pub fn open(address: SocketAddr) -> Result<Self, EndpointError> {
-        Self::open_for(address, Hosts::new(&[]))
+        Self::open_for(address, Hosts::new(&[]), Monitor::default())
     }
 
-    /// Like [`Endpoint::open`], with the host names that browsers may use.
-    pub(crate) fn open_for(address: SocketAddr, hosts: Hosts) -> Result<Self, EndpointError> {
+    /// Like [`Endpoint::open`], with the host names that clients may use, and the pages of a server.
+    pub(crate) fn open_for(
+        address: SocketAddr,
+        hosts: Hosts,
+        monitor: Monitor,
+    ) -> Result<Self, EndpointError> {
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| EndpointError::NoRuntime)?;
         let listener =
             listen(address).map_err(|error| EndpointError::Listen { address, why: error.to_string() })?;
         let page = Page::install()?;
-        let server = runtime.spawn(listener::serve(listener, page.clone(), hosts));
+        let server =
+            runtime.spawn(monitor.serve(vec![Listener::Tcp(listener, None)], Some(page.clone()), hosts));
         Ok(Self { server, page })
     }
 

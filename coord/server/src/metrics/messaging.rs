@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use quorate_coord_api::pb::command::Author;
 use quorate_coord_machine::Machine;
 
 use super::names::{self, Metric};
@@ -21,6 +22,25 @@ const MAX_OBJECTS: usize = 1000;
 
 /// The latest sample of each node in this process. Like the recorder, it is global.
 static SAMPLES: Mutex<BTreeMap<u64, Arc<Sample>>> = Mutex::new(BTreeMap::new());
+
+/// The queues and streams whose series a page shows. Their names often tell customers or projects.
+#[derive(Debug)]
+pub(crate) enum Names {
+    All,
+    /// Those that a caller may read in this state.
+    ReadableBy(Author, Box<Machine>),
+    None,
+}
+
+impl Names {
+    fn shows(&self, may_read: fn(&Machine, &Author, &[u8]) -> bool, name: &[u8]) -> bool {
+        match self {
+            Self::All => true,
+            Self::ReadableBy(author, machine) => may_read(machine, author, name),
+            Self::None => false,
+        }
+    }
+}
 
 /// Counts and names only, because sampling delays the node's writes. Formatting waits for a scrape.
 #[derive(Debug, Default)]
@@ -73,8 +93,10 @@ impl Drop for Publisher {
     }
 }
 
-/// Appends all series in the Prometheus text format.
-pub(super) fn render(page: &mut String) {
+/// Appends the series that `shown` allows, in the Prometheus text format.
+pub(super) fn render(page: &mut String, shown: &Names) {
+    let shows_queue = |name: &str| shown.shows(Machine::may_read_queue, name.as_bytes());
+    let shows_stream = |name: &[u8]| shown.shows(Machine::may_read_stream, name);
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
     let mut families = BTreeMap::new();
     let samples = lock(&SAMPLES).clone();
@@ -84,7 +106,7 @@ pub(super) fn render(page: &mut String) {
             let lines = families.entry(name).or_insert_with(head);
             let _infallible = writeln!(lines, "{name}{{node=\"{node}\",{labels}}} {value}");
         };
-        for (name, counts, oldest_ms) in &sample.queues {
+        for (name, counts, oldest_ms) in sample.queues.iter().filter(|(name, ..)| shows_queue(name)) {
             let queue = label("queue", name.as_bytes());
             for (state, count) in ["ready", "in_flight", "delayed"].iter().zip(counts) {
                 add(names::QUEUE_MESSAGES, &format!("{queue},state=\"{state}\""), *count as f64);
@@ -92,10 +114,10 @@ pub(super) fn render(page: &mut String) {
             let age = if *oldest_ms == 0 { 0.0 } else { (now - *oldest_ms as f64 / 1000.0).max(0.0) };
             add(names::QUEUE_OLDEST_AGE, &queue, (age * 1000.0).round() / 1000.0);
         }
-        for (name, length) in &sample.streams {
+        for (name, length) in sample.streams.iter().filter(|(name, _)| shows_stream(name)) {
             add(names::STREAM_ENTRIES, &label("stream", name), *length as f64);
         }
-        for (stream, name, lag, pending) in &sample.groups {
+        for (stream, name, lag, pending) in sample.groups.iter().filter(|(stream, ..)| shows_stream(stream)) {
             let labels = format!("{},{}", label("stream", stream), label("group", name));
             add(names::STREAM_LAG, &labels, *lag as f64);
             add(names::STREAM_PENDING, &labels, *pending as f64);

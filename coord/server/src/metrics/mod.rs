@@ -8,7 +8,6 @@
 
 mod endpoint;
 pub mod etcd;
-mod listener;
 mod messaging;
 pub mod names;
 mod peers;
@@ -17,6 +16,7 @@ mod process;
 mod watch;
 
 pub use endpoint::{Endpoint, EndpointError, Page};
+pub(crate) use messaging::Names;
 pub use watch::{Watched, watch};
 
 /// Registers the unit and help text of every `quorate` metric with the installed recorder.

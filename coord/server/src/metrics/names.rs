@@ -36,6 +36,8 @@ metrics! {
         "Bytes of queues and streams that count against the message quota.";
     MESSAGE_QUOTA_BYTES = "quorate_message_quota_bytes", Gauge, Bytes, ["node"],
         "The size of queues and streams at which new messages are refused.";
+    MESSAGES_EXPIRED = "quorate_expired_messages_total", Counter, Count, ["node"],
+        "Messages discarded at the end of their queue's retention period, for lack of a dead-letter queue.";
     QUEUE_MESSAGES = "quorate_queue_messages", Gauge, Count, ["node", "queue", "state"],
         "Messages in the queue: ready, in_flight or delayed.";
     QUEUE_OLDEST_AGE = "quorate_queue_oldest_message_age_seconds", Gauge, Seconds, ["node", "queue"],

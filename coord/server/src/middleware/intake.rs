@@ -11,21 +11,28 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use http::Request;
-use http_body::Frame;
-use tokio::time::{Duration, Sleep, sleep};
+use http::{HeaderMap, Request, header::EXPECT};
+use http_body::{Body as _, Frame};
+use http_body_util::BodyExt as _;
+use tokio::time::{Duration, Sleep, sleep, timeout};
 use tonic::{Status, body::Body};
 use tower_layer::Layer;
 use tower_service::Service;
 
 use super::memory_budget::{MemoryBudget, Reservation};
-use crate::{Limits, status::too_many};
+use crate::{
+    Limits,
+    status::{too_large, too_many},
+};
 
 /// The memory budget for incomplete messages.
 const BUDGET_BYTES: usize = 128 << 20;
 
 /// The bytes charged for each incomplete message on top of its data, for its stream, headers and task.
 const REQUEST_OVERHEAD: usize = 16 << 10;
+
+/// How long the rest of a body that is too large is read and discarded.
+const LINGER: Duration = Duration::from_secs(5);
 
 const LATE: &str = "quorate: timed out receiving the request";
 
@@ -60,8 +67,27 @@ impl Intake {
         Self { most: self.most / 3 * 4, ..self.clone() }
     }
 
+    /// Returns a whole HTTP body. One that is announced as too large is refused at once.
+    pub(crate) async fn receive(&self, headers: &HeaderMap, body: Body) -> Result<Bytes, Status> {
+        let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+        if announced > self.most {
+            // With this header, the client sends nothing until the body is read.
+            if !headers.contains_key(EXPECT) {
+                discard(body);
+            }
+            return Err(too_large(self.most));
+        }
+
+        let mut whole = self.whole(body);
+        let frame = whole.frame().await.transpose();
+        if whole.held().len() > self.most {
+            discard(whole.body);
+        }
+        Ok(frame?.and_then(|frame| frame.into_data().ok()).unwrap_or_default())
+    }
+
     /// Buffers a whole body as one message.
-    pub(crate) fn whole<B>(&self, body: B) -> BufferedBody<B> {
+    fn whole<B>(&self, body: B) -> BufferedBody<B> {
         self.buffer(body, Framing::Opaque)
     }
 
@@ -79,6 +105,12 @@ impl Intake {
     pub(crate) fn pending(&self) -> PendingMessage {
         PendingMessage { intake: self.clone(), waits: None }
     }
+}
+
+/// Reads the rest of a body for a while. Most clients read a response only once they have sent their request, so if the
+/// connection were closed now, they would see a network error and try again.
+fn discard(mut body: Body) {
+    tokio::spawn(timeout(LINGER, async move { while let Some(Ok(_)) = body.frame().await {} }));
 }
 
 /// How a request body is divided into messages.
@@ -104,10 +136,7 @@ impl PendingMessage {
     /// Checks `bytes` against the size limit.
     pub(crate) fn check(&self, bytes: usize) -> Result<(), Status> {
         let most = self.intake.most;
-        if bytes <= most {
-            return Ok(());
-        }
-        Err(Status::resource_exhausted(format!("quorate: a request may have {most} bytes at most")))
+        if bytes <= most { Ok(()) } else { Err(too_large(most)) }
     }
 
     /// Call this whenever more data is needed, with the number of bytes buffered. Returns a status once the
@@ -149,6 +178,17 @@ impl<B> BufferedBody<B> {
         if self.first.is_empty() { &self.more } else { &self.first }
     }
 
+    /// Returns how large the buffered message is at least. A gRPC message announces its length.
+    fn size(&self) -> usize {
+        let received = self.held().len().saturating_sub(HEAD);
+        match self.held().first_chunk::<HEAD>() {
+            Some([_, len @ ..]) if self.framing != Framing::Opaque => {
+                received.max(u32::from_be_bytes(*len) as usize)
+            }
+            _ => received,
+        }
+    }
+
     fn hold(&mut self, data: Bytes) {
         if data.is_empty() {
             return;
@@ -188,7 +228,7 @@ impl<B: http_body::Body<Data = Bytes, Error = Status> + Unpin> http_body::Body f
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         loop {
-            if let Err(too_long) = this.pending.check(this.held().len().saturating_sub(HEAD)) {
+            if let Err(too_long) = this.pending.check(this.size()) {
                 return Poll::Ready(Some(Err(too_long)));
             }
             if let Some(data) = this.take() {
@@ -376,6 +416,18 @@ mod tests {
             assert!(timeout(HOUR, next(&mut body)).await.is_err(), "nothing is missing");
             send.send(vec![0, 0]).await.unwrap();
             assert_eq!(timeout(HOUR, next(&mut body)).await.unwrap(), Err(Code::DeadlineExceeded));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_message_that_is_announced_as_too_large_is_not_awaited() {
+        for framing in [Framing::Unary, Framing::Stream] {
+            let (send, body) = body();
+            send.send(vec![0, 1, 0, 0, 0]).await.unwrap();
+            assert_eq!(
+                next(&mut intake(BUDGET_BYTES).buffer(body, framing)).await,
+                Err(Code::ResourceExhausted)
+            );
         }
     }
 

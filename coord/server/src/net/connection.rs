@@ -35,7 +35,7 @@ use super::{
     handshake::{self, Warnings},
     listener::{Accepted, Listener, Socket, Traffic, addresses},
 };
-use crate::{auth::ClientName, metrics::names, middleware::response_budget::ResponseBudget};
+use crate::{auth::Identity, metrics::names, middleware::response_budget::ResponseBudget};
 
 /// The time limit for the TLS handshake, and again for receiving as many bytes as [`PREFACE`] has.
 const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -46,11 +46,11 @@ const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The delay before accepting again after an error, such as running out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A client's address and name, which are added to every request as extensions.
+/// A client's address and identity, which are added to every request as extensions.
 #[derive(Clone)]
 pub(crate) struct Peer {
     pub(crate) address: TcpConnectInfo,
-    pub(crate) name: ClientName,
+    pub(crate) identity: Identity,
     pub(crate) encrypted: Encrypted,
     pub(crate) traffic: Traffic,
 }
@@ -63,7 +63,7 @@ impl Peer {
     /// Adds the client's details to a request.
     pub(super) fn describe(self, extensions: &mut http::Extensions) {
         extensions.insert(self.address);
-        extensions.insert(self.name);
+        extensions.insert(self.identity);
         extensions.insert(self.encrypted);
         extensions.insert(self.traffic);
     }
@@ -72,7 +72,7 @@ impl Peer {
 /// An established client connection.
 pub(crate) struct Connection {
     io: Io,
-    name: ClientName,
+    identity: Identity,
     traffic: Traffic,
     /// Until the preface has arrived: the number of missing bytes, and their deadline.
     preface: Option<(usize, Pin<Box<Sleep>>)>,
@@ -96,13 +96,13 @@ pub(crate) struct Connection {
 type Io = Either<Socket, Box<tokio_rustls::server::TlsStream<Socket>>>;
 
 impl Connection {
-    fn new(io: Io, name: ClientName, traffic: Traffic, permit: OwnedSemaphorePermit) -> Self {
+    fn new(io: Io, identity: Identity, traffic: Traffic, permit: OwnedSemaphorePermit) -> Self {
         let preface = Some((PREFACE.len(), Box::pin(sleep(HANDSHAKE))));
         let (received, sent) =
             (counter!(names::CLIENT_RECEIVED_BYTES.name), counter!(names::CLIENT_SENT_BYTES.name));
         Self {
             io,
-            name,
+            identity,
             traffic,
             preface,
             replay: Bytes::new(),
@@ -125,9 +125,13 @@ impl Connection {
         permit: OwnedSemaphorePermit,
     ) -> io::Result<Self> {
         let tls = timeout(HANDSHAKE, handshake::accept(socket, tls, &warnings)).await??;
-        let certificates = tls.get_ref().1.peer_certificates().filter(|_| names_users);
-        let name = ClientName::of(certificates.unwrap_or_default());
-        Ok(Self::new(Io::Right(Box::new(tls)), name, traffic, permit))
+        let (socket, session) = tls.get_ref();
+        // A client is asked for a certificate only if there is a CA to verify it with.
+        let identity = match session.peer_certificates().and_then(<[_]>::first) {
+            Some(certificate) => Identity::of_certificate(certificate, names_users),
+            None => Identity::of_addresses(addresses(socket).as_ref()),
+        };
+        Ok(Self::new(Io::Right(Box::new(tls)), identity, traffic, permit))
     }
 
     pub(crate) fn peer(&self) -> Peer {
@@ -136,8 +140,8 @@ impl Connection {
             Io::Right(tls) => tls.get_ref().0,
         };
         Peer {
-            address: addresses(socket),
-            name: self.name.clone(),
+            address: addresses(socket).unwrap_or(TcpConnectInfo { local_addr: None, remote_addr: None }),
+            identity: self.identity.clone(),
             encrypted: Encrypted(matches!(self.io, Io::Right(_))),
             traffic: self.traffic,
         }
@@ -340,8 +344,8 @@ impl Stream for Incoming {
                     self.warned = false;
                     match tls {
                         None => {
-                            let client =
-                                Connection::new(Io::Left(socket), ClientName::default(), traffic, permit);
+                            let identity = Identity::of_addresses(addresses(&socket).as_ref());
+                            let client = Connection::new(Io::Left(socket), identity, traffic, permit);
                             return Poll::Ready(Some(Connection { budget: self.budget.clone(), ..client }));
                         }
                         Some(tls) => {
@@ -453,8 +457,8 @@ mod tests {
             let client =
                 TlsConnector::from(Arc::new(config)).connect("localhost".try_into().unwrap(), client);
             let (client, served) = tokio::join!(client, incoming.next());
-            let Peer { address, name: found, .. } = served.unwrap().peer();
-            assert_eq!((found.0.as_deref(), address.remote_addr), (user, Some(own)));
+            let Peer { address, identity: found, .. } = served.unwrap().peer();
+            assert_eq!((found.name.as_deref(), address.remote_addr), (user, Some(own)));
             drop(client.unwrap());
         }
     }

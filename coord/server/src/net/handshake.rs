@@ -29,7 +29,7 @@ pub(super) async fn accept(
     tls: TlsAcceptor,
     warnings: &Warnings,
 ) -> io::Result<TlsStream<Socket>> {
-    let from = addresses(&socket).remote_addr.map(display);
+    let from = addresses(&socket).and_then(|tcp| tcp.remote_addr).map(display);
     let (error, mut socket) = match tls.accept(socket).into_fallible().await {
         Ok(stream) => return Ok(stream),
         Err(failed) => failed,

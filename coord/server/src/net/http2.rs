@@ -115,7 +115,7 @@ pub(crate) async fn serve(
         let (mut request, respond) = request?;
         match KvFastPath::method(&request).filter(|_| peer.traffic != Traffic::Http) {
             Some(method) => {
-                let answer = handlers.fast_path.clone().answer(method, &peer.name, request, respond);
+                let answer = handlers.fast_path.clone().answer(method, &peer.identity, request, respond);
                 executor.execute(answer.map(log_failure));
             }
             None => {
@@ -292,7 +292,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        ClientName, Limits,
+        Limits,
+        auth::Identity,
         context::Context as Served,
         middleware::{intake::Intake, observe::ObserveLayer, response_budget::ResponseBudget},
     };
@@ -306,7 +307,7 @@ mod tests {
         let about = (
             Peer {
                 address,
-                name: ClientName::default(),
+                identity: Identity::default(),
                 encrypted: super::super::connection::Encrypted(false),
                 traffic: Traffic::All,
             },

@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 
 use super::http2::{RequestBody, send, unless_reset};
 use crate::{
-    auth::{ClientName, caller::Caller},
+    auth::{Identity, caller::Caller},
     context::Context,
     http::gateway::OFFLOAD_BYTES,
     middleware::{
@@ -103,11 +103,11 @@ impl KvFastPath {
     pub(crate) fn answer(
         self: Arc<Self>,
         method: Method,
-        client: &ClientName,
+        client: &Identity,
         request: Request<RecvStream>,
         mut respond: SendResponse<Bytes>,
     ) -> impl Future<Output = Result<(), h2::Error>> + Send + use<> {
-        let caller = Caller::new(request.headers(), Some(client));
+        let caller = Caller::new(request.headers(), client.clone());
         let (mut call, request_context) = self.observe.begin(request.uri().path(), request.headers());
         let needs_leader = require_leader::is_set(request.headers());
         let body = request.into_body();
@@ -227,7 +227,7 @@ mod tests {
     #[tokio::test]
     async fn request_futures_are_small_allocations() {
         let context = Context::alone().await;
-        let caller = Caller::new(&HeaderMap::new(), None);
+        let caller = Caller::new(&HeaderMap::new(), Identity::default());
         let sizes = [
             size_of_val(&context.range_for(&caller, RangeRequest::default())),
             size_of_val(&context.put_for(&caller, PutRequest::default())),

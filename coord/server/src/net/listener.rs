@@ -73,9 +73,9 @@ fn limit_unsent(stream: TcpStream) -> TcpStream {
 }
 
 /// Returns the addresses of a connection. Only TCP has any.
-pub(super) fn addresses(socket: &Socket) -> TcpConnectInfo {
+pub(super) fn addresses(socket: &Socket) -> Option<TcpConnectInfo> {
     match socket {
-        Either::Left(tcp) => tcp.connect_info(),
-        Either::Right(_) => TcpConnectInfo { local_addr: None, remote_addr: None },
+        Either::Left(tcp) => Some(tcp.connect_info()),
+        Either::Right(_) => None,
     }
 }

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use http::{Method, Request, Response, StatusCode, Uri};
+use http::{Request, Response, StatusCode, request::Parts};
 use hyper::{body::Incoming as Received, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
@@ -23,8 +23,9 @@ use super::{
 };
 use crate::{
     FOREIGN_HOST, Hosts,
+    auth::Trust,
     http::pages::{Pages, render, text},
-    metrics::Page,
+    metrics::{Names, Page},
 };
 
 /// The maximum number of concurrent connections.
@@ -52,11 +53,12 @@ impl Monitor {
 
     /// Serves one request and closes the connection, since probes and scrapes are seconds apart.
     async fn respond(self, client: Connection, metrics: Option<Page>, hosts: Hosts) {
-        let is_plaintext = !client.peer().encrypted.0;
+        let peer = client.peer();
         let service = service_fn(|request: Request<Received>| {
-            let (parts, _unread) = request.into_parts();
-            let is_foreign = is_plaintext && hosts.refuses(&parts.uri, &parts.headers);
-            let answer = self.clone().answer(parts.method, parts.uri, metrics.clone());
+            let (mut request, _unread) = request.into_parts();
+            peer.clone().describe(&mut request.extensions);
+            let is_foreign = !peer.encrypted.0 && hosts.refuses(&request.uri, &request.headers);
+            let answer = self.clone().answer(request, peer.identity.trust, metrics.clone());
             async move {
                 Ok::<_, Infallible>(if is_foreign {
                     text(StatusCode::FORBIDDEN, FOREIGN_HOST)
@@ -73,13 +75,15 @@ impl Monitor {
         }
     }
 
-    async fn answer(self, method: Method, uri: Uri, metrics: Option<Page>) -> Response<Body> {
+    async fn answer(self, request: Parts, trust: Trust, metrics: Option<Page>) -> Response<Body> {
         let pages = self.0.read().unwrap_or_else(PoisonError::into_inner).clone();
-        match (pages, uri.path()) {
-            (Some(pages), _) => pages.answer(&method, &uri).await,
+        match (pages, request.uri.path()) {
+            // The operator has opened this listener for monitoring, and the client is local or has a certificate.
+            (_, "/metrics") if trust == Trust::Trusted => render(metrics, Names::All).await,
+            (Some(pages), _) => pages.answer(&request).await,
             // Restarting a node that waits for its peers would not help it.
             (None, "/livez") => text(StatusCode::OK, "ok\n"),
-            (None, "/metrics") => render(metrics).await,
+            (None, "/metrics") => render(metrics, Names::None).await,
             (None, _) => text(StatusCode::SERVICE_UNAVAILABLE, "the node is starting or stopping\n"),
         }
     }

@@ -7,14 +7,16 @@ use std::{
     time::SystemTime,
 };
 
-use http::{Request, Response, StatusCode, header};
+use http::{Request, Response, StatusCode, Version, header};
 use http_body_util::Either;
 use tonic::{Status, body::Body, client::GrpcService};
 use tower_service::Service;
 
 use super::{connection::Encrypted, listener::Traffic};
 use crate::{
-    FOREIGN_HOST, discovery,
+    FOREIGN_HOST,
+    auth::{Identity, Trust},
+    discovery,
     http::{
         console,
         gateway::{self, Gateway, GrpcBody},
@@ -47,15 +49,16 @@ where
         self.services.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if let Some(refusal) = refuse_other_traffic(&request) {
             return Box::pin(async { Ok(refusal.map(Either::Right)) });
         }
 
-        // A web page can also send gRPC's content type.
-        let is_foreign = self.http.1.context.hosts.refuses(request.uri(), request.headers())
-            && request.extensions().get() != Some(&Encrypted(true));
-        if is_grpc(&request) && !is_foreign {
+        let is_foreign =
+            needs_known_host(&request) && self.http.1.context.hosts.refuses(request.uri(), request.headers());
+        if is_foreign {
+            request.extensions_mut().insert(Identity { name: None, trust: Trust::ForeignHost });
+        } else if is_grpc(&request) {
             let answer = self.services.call(request);
             return Box::pin(async { Ok(answer.await?.map(Either::Left)) });
         }
@@ -63,17 +66,21 @@ where
         Box::pin(async move {
             let (gateway, pages) = &*http;
             let path = request.uri().path();
-            let answer = if is_foreign && !pages.context.has_auth().await {
+            let is_console = path == "/ui" || path.starts_with("/ui/");
+            let is_discovery = path == discovery::PROMETHEUS_PATH;
+            // With authentication, these show nothing without a login. etcd's clients ask for the version first.
+            let needs_login =
+                gateway::is_gateway_path(path) || is_console || is_discovery || path == "/version";
+            let answer = if is_foreign && !(needs_login && pages.context.has_auth().await) {
                 text(StatusCode::FORBIDDEN, FOREIGN_HOST)
             } else if gateway::is_gateway_path(path) {
                 gateway.answer(request, services).await
-            } else if path == "/ui" || path.starts_with("/ui/") {
+            } else if is_console {
                 console::answer(pages, request).await
-            } else if path == discovery::PROMETHEUS_PATH {
+            } else if is_discovery {
                 discovery::prometheus(&pages.context, request).await
             } else {
-                let (parts, _unread) = request.into_parts();
-                pages.answer(&parts.method, &parts.uri).await
+                pages.answer(&request.into_parts().0).await
             };
             let mut answer = answer.map(Either::Right);
             if let Ok(now) = httpdate::fmt_http_date(SystemTime::now()).parse() {
@@ -99,6 +106,15 @@ fn refuse_other_traffic(request: &Request<Body>) -> Option<Response<Body>> {
     }
 }
 
+/// Returns whether only its `Host` header shows that no foreign web page has sent a request.
+fn needs_known_host(request: &Request<Body>) -> bool {
+    // The browser has compared the name with the server's certificate.
+    let is_encrypted = request.extensions().get() == Some(&Encrypted(true));
+    // Browsers speak HTTP/2 only over TLS, and etcd's clients send the name of their first endpoint to every node.
+    let is_real_grpc = is_grpc(request) && request.version() == Version::HTTP_2;
+    !is_encrypted && !is_real_grpc
+}
+
 fn is_grpc(request: &Request<Body>) -> bool {
     let kind = request.headers().get(header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
@@ -111,11 +127,11 @@ mod tests {
     use tonic::transport::server::TcpConnectInfo;
 
     use super::*;
-    use crate::{ClientName, Limits, context::Context as Served, middleware::intake::Intake};
+    use crate::{Limits, context::Context as Served, middleware::intake::Intake};
 
     /// A service that records the client details of a request.
     #[derive(Clone, Default)]
-    struct Spy(Arc<Mutex<Option<(ClientName, TcpConnectInfo)>>>);
+    struct Spy(Arc<Mutex<Option<(Identity, TcpConnectInfo)>>>);
 
     impl Service<Request<Body>> for Spy {
         type Response = Response<Body>;
@@ -140,7 +156,7 @@ mod tests {
         let gateway = Gateway::new(&Intake::new(&Limits::default()));
         let pages = Pages::new(context, None);
         let address = TcpConnectInfo { local_addr: None, remote_addr: Some(([127, 0, 0, 1], 7).into()) };
-        let name = ClientName(Some("ann".into()));
+        let name = Identity { name: Some("ann".into()), trust: Trust::Trusted };
         for (path, kind) in
             [("/etcdserverpb.KV/Range", "application/grpc+proto"), ("/v3/kv/range", "application/json")]
         {

@@ -12,6 +12,7 @@ mod listen;
 mod manual;
 mod protocols;
 mod recording;
+mod root;
 mod run;
 pub mod settings;
 mod stop;

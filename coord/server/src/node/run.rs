@@ -1,13 +1,15 @@
 //! Runs a node and its listeners until the process is asked to stop.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{future::pending, pin::pin, sync::Arc, time::Duration};
 
+use futures_util::future::maybe_done;
 use quorate::{
     Stopped,
     archive::Archive,
     cluster::{Member, restarting},
 };
 use quorate_coord_machine::Machine;
+use quorate_runtime_tokio::Node;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::{
     sync::{Mutex, oneshot},
@@ -26,6 +28,7 @@ use super::{
     manual::Manual,
     protocols::{self, ReservedProtocols},
     recording::Requests,
+    root::RootPassword,
     stop::Stop,
     supervise, systemd, warnings,
 };
@@ -64,12 +67,13 @@ pub async fn run_with(settings: &Settings, extras: &Extras) -> Result {
     let renewals = Renewals::watch(settings)?;
     let starter = Starter::new(settings, extras)?;
     let tls = certificates::load_clients(settings)?;
+    let root_password = RootPassword::load(settings)?;
     let archive = archive::open(extras, &settings.data)?;
     let (monitors, _socket_files) =
         Reserved::new("metrics", &settings.listen_metrics_urls)?.listen(tls.as_ref())?;
     // Install the metrics recorder first, so that it sees the node's start.
-    let (page, _endpoint) = record_metrics(settings)?;
     let (expiries, monitor) = (Expiries::default(), Monitor::default());
+    let (page, _endpoint) = record_metrics(settings, &monitor)?;
     let mut tasks = JoinSet::new();
     tasks.spawn(renewals.serve(starter.reload(), tls.clone(), &expiries));
     tasks.spawn(monitor.clone().serve(monitors, page.clone(), settings.hosts()));
@@ -83,6 +87,7 @@ pub async fn run_with(settings: &Settings, extras: &Extras) -> Result {
         stop,
         dumps,
         tls,
+        root_password,
         page,
         limits,
         expiries,
@@ -118,10 +123,16 @@ fn reserve(settings: &Settings) -> Result<(Reserved, ReservedProtocols)> {
     Ok((Reserved::new("clients", &settings.client_listeners())?, ReservedProtocols::new(settings)?))
 }
 
+async fn enable_authentication(password: Option<&RootPassword>, node: &Node<Machine>) {
+    if let Some(password) = password {
+        password.enable_authentication(node).await;
+    }
+}
+
 /// Installs the metrics recorder if anything serves metrics.
-fn record_metrics(settings: &Settings) -> Result<(Option<Page>, Option<Endpoint>)> {
+fn record_metrics(settings: &Settings, monitor: &Monitor) -> Result<(Option<Page>, Option<Endpoint>)> {
     let installed = match settings.metrics {
-        Some(address) => Endpoint::open_for(address, settings.hosts())
+        Some(address) => Endpoint::open_for(address, settings.hosts(), monitor.clone())
             .map(|endpoint| (Some(endpoint.page()), Some(endpoint))),
         None if settings.has_metrics() => Page::install().map(|page| (Some(page), None)),
         None => Ok((None, None)),
@@ -178,6 +189,7 @@ struct Process<'a> {
     stop: Stop,
     dumps: Requests,
     tls: Option<Tls>,
+    root_password: Option<RootPassword>,
     page: Option<Page>,
     limits: Limits,
     expiries: Expiries,
@@ -220,6 +232,20 @@ impl Process<'_> {
     ) -> Result<Option<Stopped>> {
         let (settings, node) = (self.settings, member.raft());
         let _upkeep = Upkeep::for_member(member, settings.quota(), settings.auto_compaction()?);
+        let mut enabling = pin!(maybe_done(enable_authentication(self.root_password.as_ref(), node)));
+        // With a root password, no client may find the node without authentication.
+        if self.root_password.is_some() && !node.inspect(Machine::auth_enabled).await.unwrap_or(false) {
+            tokio::select! {
+                biased;
+                why = self.stop.wait() => {
+                    info!(%why, "stopped while starting");
+                    return Ok(None);
+                }
+                stopped = member.stopped() => return Ok(Some(stopped)),
+                () = &mut enabling => {}
+                never = systemd::extend_timeout() => match never {},
+            }
+        }
         let (listeners, _socket_files) = reserved.0.listen(self.tls.as_ref())?;
         let protocols = reserved.1.listen(self.tls.as_ref())?;
         let mut tasks = JoinSet::new();
@@ -240,7 +266,11 @@ impl Process<'_> {
             },
         ));
         let chores = async {
-            tokio::join!(self.dumps.serve(node), warnings::open_ports(settings, node));
+            let access = async {
+                enabling.await;
+                warnings::open_ports(settings, node).await;
+            };
+            tokio::join!(self.dumps.serve(node), access);
             pending().await
         };
         let stopped = tokio::select! {
@@ -333,6 +363,7 @@ impl Process<'_> {
             service_prefix: settings.service_prefix.as_str().into(),
             protocols,
             hosts: settings.hosts(),
+            allow_anonymous: settings.allow_anonymous,
             transport: member.transport(),
             survey: Some(member.survey()),
         }

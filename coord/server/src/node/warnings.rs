@@ -1,25 +1,33 @@
-//! Warnings about settings that leave a node less protected than its operator may think.
+//! Tells the operator who can use the ports that other machines reach.
 
 use std::time::Duration;
 
 use quorate_coord_machine::Machine;
 use quorate_runtime_tokio::Node;
 use tokio::time::sleep;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::{ListenUrl, Settings, protocols};
 
 /// The delay between attempts to read whether authentication is enabled.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Warns about each listener that admits anyone from the network.
+/// Logs each exposed listener that has neither authentication nor client certificates.
 pub(super) async fn open_ports(settings: &Settings, node: &Node<Machine>) {
     for url in unauthenticated(settings, node).await {
-        warn!(
-            %url,
-            "clients are not authenticated, so anyone who reaches this port can read and change all data: \
-             require client certificates, or run `quorate auth enable`"
-        );
+        if settings.allow_anonymous {
+            warn!(
+                %url,
+                "clients are not authenticated, so anyone who reaches this port can read and change all data: \
+                 require client certificates, or run `quorate auth enable`"
+            );
+        } else {
+            info!(
+                %url,
+                "protected mode: clients on other machines are refused until authentication is enabled, as by \
+                 QUORATE_ROOT_PASSWORD"
+            );
+        }
     }
 }
 

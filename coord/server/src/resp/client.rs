@@ -58,7 +58,8 @@ pub(super) struct Client {
 impl Client {
     pub(super) fn new(id: u64, peer: &Peer, sentinel: Arc<Sentinel>) -> Self {
         let (name, library, library_version) = Default::default();
-        let (caller, user) = (Caller::new(&HeaderMap::new(), Some(&peer.name)), peer.name.0.clone());
+        let (caller, user) =
+            (Caller::new(&HeaderMap::new(), peer.identity.clone()), peer.identity.name.clone());
         let (protocol, address) = (Protocol::Resp2, peer.address.remote_addr);
         let local =
             peer.address.local_addr.map(|local| SocketAddr::new(local.ip().to_canonical(), local.port()));
@@ -109,7 +110,7 @@ impl Client {
             return Err(wrong());
         }
         self.user = Some(user.as_str().into());
-        self.caller = Caller::logged_in(user, revision);
+        self.caller = self.caller.logged_in(user, revision);
         Ok(())
     }
 

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status, async_trait};
 use tracing::debug;
 
 use crate::{
-    auth::{Claim, caller::Caller},
+    auth::{Claim, Signer, caller::Caller},
     context::Context,
     status::of_request,
 };
@@ -29,14 +29,30 @@ use crate::{
 /// The length of the token signing key, equal to the length of a signature.
 const KEY_BYTES: usize = 32;
 
+/// Request metadata that marks a login of the console.
+const CONSOLE: &str = "quorate-console";
+
+/// Returns the change that enables authentication, with a new key for tokens.
+pub(crate) fn enable() -> Result<Change, Status> {
+    let token_key = Some(Secret { bytes: crate::random::bytes::<KEY_BYTES>()?.to_vec().into() });
+    Ok(Change::Enable(AuthEnable { token_key }))
+}
+
+/// Refuses a hash in place of a password. Ignoring it would leave the user with an empty password, or none.
+fn refuse_hash(hashed_password: &str) -> Result<(), Status> {
+    if hashed_password.is_empty() {
+        return Ok(());
+    }
+    Err(Status::invalid_argument("quorate: `hashedPassword` is not supported: send the password itself"))
+}
+
 #[async_trait]
 impl Auth for Context {
     async fn auth_enable(
         &self,
         request: Request<AuthEnableRequest>,
     ) -> Result<Response<AuthEnableResponse>, Status> {
-        let token_key = Some(Secret { bytes: crate::random::bytes::<KEY_BYTES>()?.to_vec().into() });
-        let header = self.change(&self.caller(&request), Change::Enable(AuthEnable { token_key })).await?;
+        let header = self.change(&self.caller(&request), enable()?).await?;
         Ok(Response::new(AuthEnableResponse { header }))
     }
 
@@ -66,19 +82,28 @@ impl Auth for Context {
         &self,
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
+        let is_console = request.metadata().contains_key(CONSOLE);
         let AuthenticateRequest { name, password } = request.into_inner();
-        let user = name.clone();
+        let (user, cluster) = (name.clone(), self.cluster.id);
         let read = move |machine: &Machine| {
-            let key = machine.token_key().ok_or(AuthError::AuthNotEnabled)?.clone();
-            Ok((machine.revision(), key, machine.auth_revision(), machine.password_of(&user).cloned()))
+            if !machine.auth_enabled() {
+                return Err(AuthError::AuthNotEnabled.into());
+            }
+            let hash = machine.password_of(&user).cloned();
+            let signer = Signer::of(machine, cluster, &user);
+            // A logout must not disturb the programs that run as the same user.
+            let max_logouts = if is_console { machine.logouts_of(&user) } else { u64::MAX };
+            Ok((machine.revision(), hash, signer, machine.auth_revision(), max_logouts))
         };
-        let (revision, key, auth_revision, hash) = self.read(false, read).await?;
-        if !self.authenticator.passwords.verify(password, hash).await? {
+        let (revision, hash, signer, auth_revision, max_logouts) = self.read(false, read).await?;
+
+        let is_right = self.authenticator.passwords.verify(password, hash).await?;
+        let Some(signer) = signer.filter(|_| is_right) else {
             debug!(user = name, "authentication failed: unknown user, wrong password or no password set");
             return Err(of_request(&AuthError::AuthFailed.into()));
-        }
+        };
         // If the password has changed since the read, the token predates the change and is invalid.
-        let token = Claim::new(name, auth_revision).sign(&key);
+        let token = Claim::new(name, auth_revision, max_logouts).sign(&signer);
         Ok(Response::new(AuthenticateResponse { header: Some(self.header(revision)), token }))
     }
 
@@ -87,7 +112,8 @@ impl Auth for Context {
         request: Request<AuthUserAddRequest>,
     ) -> Result<Response<AuthUserAddResponse>, Status> {
         let caller = self.caller(&request);
-        let AuthUserAddRequest { name, password, options, hashed_password: _ } = request.into_inner();
+        let AuthUserAddRequest { name, password, options, hashed_password } = request.into_inner();
+        refuse_hash(&hashed_password)?;
         if name.is_empty() {
             return Err(of_request(&AuthError::UserEmpty.into()));
         }
@@ -130,7 +156,8 @@ impl Auth for Context {
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
         let caller = self.caller(&request);
-        let AuthUserChangePasswordRequest { name, password, hashed_password: _ } = request.into_inner();
+        let AuthUserChangePasswordRequest { name, password, hashed_password } = request.into_inner();
+        refuse_hash(&hashed_password)?;
         // As in etcd, an empty password matches no login.
         let password = if password.is_empty() { None } else { Some(self.hash(&caller, password).await?) };
         let change = Change::UserPassword(UserPassword { name, password });
@@ -212,7 +239,11 @@ impl Auth for Context {
 }
 
 impl Context {
-    async fn change(&self, caller: &Caller, change: Change) -> Result<Option<ResponseHeader>, Status> {
+    pub(crate) async fn change(
+        &self,
+        caller: &Caller,
+        change: Change,
+    ) -> Result<Option<ResponseHeader>, Status> {
         let change = AuthChange { change: Some(change) };
         if change.encoded_len() > self.limits.request_bytes {
             return Err(of_request(&KvError::TooLarge));

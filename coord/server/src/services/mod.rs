@@ -1,7 +1,7 @@
 //! etcd's gRPC services, each implemented for [`Context`](super::context::Context), and their background
 //! tasks.
 
-mod auth;
+pub(super) mod auth;
 pub(super) mod clock;
 mod cluster;
 mod election;

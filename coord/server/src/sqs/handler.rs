@@ -12,8 +12,7 @@ use http::{
     request::Parts,
     uri::Authority,
 };
-use http_body::Body as _;
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::Full;
 use hyper::body::Incoming;
 use serde_json::json;
 use tokio::{
@@ -29,11 +28,12 @@ use super::{
     form,
     names::Origin,
     session::{Format, Session},
-    signature::{anonymous, authenticate},
+    signature::{authenticate, unsigned},
     xml,
 };
 use crate::{
     Limits,
+    auth::{Identity, Trust},
     context::Context,
     messaging::own_ms,
     middleware::intake::Intake,
@@ -81,7 +81,7 @@ struct Call<'a> {
     /// The parameters.
     json: &'a [u8],
     format: Format,
-    peer: &'a Peer,
+    identity: Identity,
     origin: Origin<'a>,
     started: Instant,
 }
@@ -118,10 +118,10 @@ impl Handler {
     async fn handle(&self, request: Request<Incoming>, peer: &Peer, request_id: u64) -> Result<Bytes> {
         let (head, body) = request.into_parts();
         // Read the body even if the headers are wrong, so that the connection stays usable.
-        let body = self.receive(body).await?;
-        let is_foreign = !peer.encrypted.0 && self.context.hosts.refuses(&head.uri, &head.headers);
-        if is_foreign && !self.context.has_auth().await {
-            return Err(Code::AccessDenied.with(crate::FOREIGN_HOST));
+        let body = self.receive(&head, body).await?;
+        let mut identity = peer.identity.clone();
+        if !peer.encrypted.0 && self.context.hosts.refuses(&head.uri, &head.headers) {
+            identity.trust = Trust::ForeignHost;
         }
         // A form is kept beside its JSON.
         let bytes = body.len() * if head.headers.contains_key(TARGET) { 1 } else { 1 + form::EXPANSION };
@@ -148,24 +148,21 @@ impl Handler {
             body: &body,
             json: &json,
             format,
-            peer,
+            identity,
             origin,
             started: Instant::now(),
         };
         self.run_patiently(&call).await
     }
 
-    async fn receive(&self, body: Incoming) -> Result<Bytes> {
+    async fn receive(&self, head: &Parts, body: Incoming) -> Result<Bytes> {
         let refused = |status: Status| match status.code() {
             tonic::Code::ResourceExhausted if Cause::of(&status) == Some(Cause::Overloaded) => status.into(),
             tonic::Code::ResourceExhausted => Code::RequestEntityTooLarge.with(status.message()),
             tonic::Code::DeadlineExceeded => Code::RequestTimeout.with(status.message()),
             _ => Code::SerializationException.with("the request body is incomplete or badly framed"),
         };
-        let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-        self.intake.pending().check(announced).map_err(refused)?;
-        let frame = self.intake.whole(Body::new(body)).frame().await.transpose().map_err(refused)?;
-        Ok(frame.and_then(|frame| frame.into_data().ok()).unwrap_or_default())
+        self.intake.receive(&head.headers, Body::new(body)).await.map_err(refused)
     }
 
     /// Runs the request, and hides a change of leader if the action is repeatable.
@@ -195,12 +192,12 @@ impl Handler {
         let context = &self.context;
         let trace_header = call.head.headers.get(TRACE_ID).filter(|header| header.len() <= MAX_TRACE_BYTES);
         let trace_header = trace_header.and_then(|header| header.to_str().ok()).unwrap_or_default();
-        let mut identify = context.auth_was_enabled();
+        let mut identify = !context.may_skip_author(&unsigned(&call.identity));
         loop {
             let caller = if identify {
-                Box::pin(authenticate(context, call.head, call.body, &call.peer.name)).await?
+                Box::pin(authenticate(context, call.head, call.body, &call.identity)).await?
             } else {
-                anonymous()
+                unsigned(&Identity { name: None, ..call.identity })
             };
             let Call { format, started, .. } = *call;
             let session = Session { context, caller, origin: &call.origin, format, trace_header, started };

@@ -10,7 +10,8 @@ use super::{
     names,
 };
 
-/// Attributes that are stored and reported, so that provisioning tools work, but have no effect.
+/// Attributes that are stored and reported, so that provisioning tools work, but have no effect. So only the values
+/// that [claim no protection](Label::check_annotation) are accepted.
 const ANNOTATIONS: [&str; 6] = [
     "Policy",
     "RedriveAllowPolicy",
@@ -79,12 +80,20 @@ pub(super) fn parse(queue: &str, attributes: Map) -> Result<QueueChange> {
                 (settings.dead_letter_queue, settings.max_receives) = (Some(target), Some(count));
             }
             _ if ANNOTATIONS.contains(&&*name) => {
-                annotations.push(Label { name, value: Some(value).filter(|value| !value.is_empty()) });
+                let annotation = Label { name, value: Some(value).filter(|value| !value.is_empty()) };
+                annotation.check_annotation().map_err(|why| Code::InvalidAttributeValue.with(why))?;
+                annotations.push(annotation);
             }
             _ => return Err(Code::InvalidAttributeName.with(format!("cannot set the attribute {name:?}"))),
         }
     }
-    Ok(QueueChange { settings: Some(settings), tags: Vec::new(), annotations, dead_letter_arn })
+    Ok(QueueChange {
+        settings: Some(settings),
+        tags: Vec::new(),
+        annotations,
+        dead_letter_arn,
+        sqs_defaults: true,
+    })
 }
 
 /// Returns the dead-letter queue's ARN and the receive count, which may be a number or a string.

@@ -12,8 +12,7 @@ use ring::{
 
 use super::error::{Code, Error, Result};
 use crate::{
-    ClientName,
-    auth::caller::Caller,
+    auth::{Identity, caller::Caller},
     context::{Context, ReadOptions, Recency},
     messaging::hex,
 };
@@ -30,8 +29,9 @@ const MUST_SIGN: [&str; 2] = ["host", "x-amz-target"];
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED.remove(b'/');
 
-pub(super) fn anonymous() -> Caller {
-    Caller::new(&HeaderMap::new(), None)
+/// Returns the caller as far as its connection shows.
+pub(super) fn unsigned(identity: &Identity) -> Caller {
+    Caller::new(&HeaderMap::new(), identity.clone())
 }
 
 /// Returns the caller of a request. A known access key takes precedence over a certificate. An unknown one
@@ -40,7 +40,7 @@ pub(super) async fn authenticate(
     context: &Context,
     head: &Parts,
     body: &[u8],
-    certificate: &ClientName,
+    identity: &Identity,
 ) -> Result<Caller> {
     let signature = Signature::parse(&head.headers);
     let id = signature.as_ref().map(|it| it.key_id.to_owned()).unwrap_or_default();
@@ -51,11 +51,9 @@ pub(super) async fn authenticate(
     let (enabled, key) =
         context.read(ReadOptions { recency: Recency::Linearizable, inline: true }, look_up).await?;
     drop(admitted);
-    if !enabled {
-        return Ok(anonymous());
-    }
-    if key.is_none() && certificate.0.is_some() {
-        return Ok(Caller::new(&HeaderMap::new(), Some(certificate)));
+    let has_only_certificate = key.is_none() && identity.name.is_some();
+    if !enabled || has_only_certificate {
+        return Ok(unsigned(identity));
     }
     let signature = signature?;
     let Some((secret, user, revision)) = key.and_then(|key| Some((key.secret?, key.user, key.revision)))
@@ -64,7 +62,7 @@ pub(super) async fn authenticate(
         return Err(Code::InvalidClientTokenId.with(why));
     };
     signature.verify(&secret.bytes, head, body, SystemTime::now())?;
-    Ok(Caller::logged_in(user, revision))
+    Ok(unsigned(identity).logged_in(user, revision))
 }
 
 /// The contents of the `Authorization` and `X-Amz-Date` headers.

@@ -11,10 +11,12 @@
 //! | `alarms` | Raises NOSPACE and CORRUPT | Any node |
 //! | `guard` | Refuses to store or send a state that may be corrupt | Every node |
 //! | `compaction` | Compacts old revisions | The leader |
+//! | `expired` | Logs and counts the messages that queues discard | Every node |
 
 mod address_cache;
 mod alarms;
 mod compaction;
+mod expired;
 mod guard;
 #[cfg(test)]
 mod tests;
@@ -206,6 +208,7 @@ impl Upkeep {
 
         tasks.spawn(alarms::watch_space(ctx.clone(), quota_bytes, view));
         tasks.spawn(alarms::watch_replicas(ctx.clone()));
+        tasks.spawn(expired::report(ctx.clone()));
         if let Some(compaction) = auto_compaction {
             tasks.spawn(compaction::run(ctx, compaction));
         }

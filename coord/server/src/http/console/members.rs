@@ -101,8 +101,8 @@ async fn ask(cluster: u64, member: &Member) -> Report {
             let header = status.header?;
             (header.cluster_id == cluster && header.member_id == member.id).then_some(Ok(status))
         }
-        // Authentication has just been enabled.
-        Ok(Err(status)) if status.code() == Code::InvalidArgument => None,
+        // Authentication has just been enabled, or the member is in protected mode.
+        Ok(Err(status)) if matches!(status.code(), Code::InvalidArgument | Code::PermissionDenied) => None,
         Ok(Err(status)) => Some(Err(status.message().to_owned())),
         Err(_elapsed) => Some(Err("the request timed out".to_owned())),
     }

@@ -1,7 +1,7 @@
 //! The web console at `/ui`.
 //!
 //! The console is a client of the JSON gateway, so it has the permissions of the user who logs in. `/ui/api/`
-//! adds the read-only data that the gateway lacks. Nothing here keeps state or runs between requests.
+//! adds the logout, and the read-only data that the gateway lacks. Nothing here keeps state or runs between requests.
 
 mod assets;
 mod findings;
@@ -10,14 +10,20 @@ mod members;
 mod node;
 
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
-use serde_json::Value;
+use quorate_coord_api::pb::command::{Author, LogOut, auth_change::Change};
+use quorate_coord_machine::Machine;
+use serde_json::{Value, json};
 use tonic::{Status, body::Body, metadata::MetadataMap};
 
 use super::{
     gateway::error_response,
     pages::{Pages, ok, only_get, text},
 };
-use crate::status::no_leader;
+use crate::{
+    auth::{Identity, caller::Caller},
+    context::Context,
+    status::no_leader,
+};
 
 /// Allows only the console's own files and requests, and no conversion of strings to markup or code.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -42,21 +48,39 @@ pub(crate) async fn answer(pages: &Pages, request: Request<Body>) -> Response<Bo
 }
 
 async fn route(pages: &Pages, request: &Parts) -> Response<Body> {
+    let path = request.uri.path();
+    if request.method == Method::POST && path == "/ui/api/logout" {
+        return json_response(Box::pin(log_out(&pages.context, request)).await);
+    }
     if request.method != Method::GET {
         return only_get();
     }
-    let path = request.uri.path();
     if let Some(name) = path.strip_prefix("/ui/api/") {
         // Boxed so that the router's future, which every gateway request allocates, stays small.
-        return match Box::pin(api(pages, name, request)).await {
-            Ok(value) => ok("application/json", value.to_string()),
-            Err(status) => error_response(&status),
-        };
+        return json_response(Box::pin(api(pages, name, request)).await);
     }
     match assets::find(path) {
         Some((content_type, content)) => ok(content_type, content),
         None => text(StatusCode::NOT_FOUND, "404 page not found\n"),
     }
+}
+
+fn json_response(result: Result<Value, Status>) -> Response<Body> {
+    match result {
+        Ok(value) => ok("application/json", value.to_string()),
+        Err(status) => error_response(&status),
+    }
+}
+
+/// Ends every token that the console has got for the caller's user, on all nodes.
+async fn log_out(context: &Context, request: &Parts) -> Result<Value, Status> {
+    let _admitted = context.admit()?;
+    // Only the token counts. A browser presents its certificate for any page, which could then log its user out.
+    let caller = Caller::new(&request.headers, Identity::default());
+    let user = |machine: &Machine, author: &Author| machine.is_user(author).map(|()| author.user.clone());
+    let name = context.read_as(&caller, false, user).await?;
+    context.change(&caller, Change::LogOut(LogOut { name })).await?;
+    Ok(json!({}))
 }
 
 /// Serves `/ui/api/NAME`. Like `Status` and `MemberList`, every endpoint requires a user.

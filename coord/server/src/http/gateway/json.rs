@@ -95,7 +95,7 @@ pub(super) fn of_last_error(status: &Status) -> Bytes {
         message: &'a str,
         http_status: &'a str,
     }
-    let http = http_status(status.code());
+    let http = http_status(status);
     let error = Error {
         grpc_code: status.code().into(),
         http_code: http.as_u16(),
@@ -105,10 +105,10 @@ pub(super) fn of_last_error(status: &Status) -> Bytes {
     write(&Line { error }, b"\n").unwrap_or_default()
 }
 
-/// Maps a gRPC code to an HTTP status.
-pub(super) const fn http_status(code: Code) -> http::StatusCode {
+/// Maps a gRPC status to an HTTP status.
+pub(super) fn http_status(status: &Status) -> http::StatusCode {
     use http::StatusCode as Http;
-    match code {
+    match status.code() {
         Code::Ok => Http::OK,
         Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => Http::BAD_REQUEST,
         Code::Unauthenticated => Http::UNAUTHORIZED,
@@ -116,6 +116,10 @@ pub(super) const fn http_status(code: Code) -> http::StatusCode {
         Code::NotFound => Http::NOT_FOUND,
         Code::Cancelled => Http::REQUEST_TIMEOUT,
         Code::AlreadyExists | Code::Aborted => Http::CONFLICT,
+        // Clients repeat a request after 429.
+        Code::ResourceExhausted if status.message().starts_with(crate::status::TOO_LARGE) => {
+            Http::PAYLOAD_TOO_LARGE
+        }
         Code::ResourceExhausted => Http::TOO_MANY_REQUESTS,
         Code::Unimplemented => Http::NOT_IMPLEMENTED,
         Code::Unavailable => Http::SERVICE_UNAVAILABLE,

@@ -20,7 +20,7 @@ use std::{
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
 use http_body::{Frame, SizeHint};
-use http_body_util::{BodyExt as _, Full, StreamBody};
+use http_body_util::{Full, StreamBody};
 use prost_reflect::DynamicMessage;
 use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
 use tokio_stream::{Stream, StreamExt as _, wrappers::ReceiverStream};
@@ -104,7 +104,7 @@ impl Gateway {
 
 /// Builds the response of a failed unary call.
 pub(super) fn error_response(status: &Status) -> Response<Body> {
-    respond(json::http_status(status.code()), Full::new(json::of_error(status)))
+    respond(json::http_status(status), Full::new(json::of_error(status)))
 }
 
 /// Makes the gRPC call.
@@ -122,7 +122,10 @@ where
     let requests = if method.client_streaming {
         request_stream(body, method, intake, gone).await?
     } else {
-        Box::pin(tokio_stream::once(json::first(&whole(body, intake).await?, &method.input)?))
+        Box::pin(tokio_stream::once(json::first(
+            &intake.receive(&parts.headers, body).await?,
+            &method.input,
+        )?))
     };
     let request = tonic::Request::from_parts(metadata(&parts.headers), parts.extensions, requests);
     let mut grpc = Grpc::new(services).max_decoding_message_size(usize::MAX);
@@ -131,7 +134,7 @@ where
     if method.server_streaming {
         Ok(match grpc.streaming(request, path, codec).await {
             Ok(answers) => lines(answers.into_inner(), listening).await,
-            Err(status) => respond(json::http_status(status.code()), Full::new(json::of_last_error(&status))),
+            Err(status) => respond(json::http_status(&status), Full::new(json::of_last_error(&status))),
         })
     } else {
         let answer = grpc.client_streaming(request, path, codec).await?;
@@ -195,12 +198,6 @@ async fn request_stream(
     Ok(Box::pin(requests.chain(ReceiverStream::new(gone))))
 }
 
-/// Buffers a body that holds one message.
-async fn whole(body: Body, intake: &Intake) -> Result<Bytes, Status> {
-    let frame = intake.whole(body).frame().await.transpose()?;
-    Ok(frame.and_then(|frame| frame.into_data().ok()).unwrap_or_default())
-}
-
 /// Returns whether a browser sent the request for a page of another origin. The browser would hide the
 /// response but still send the request, so any page could change keys on a server that its visitors can
 /// reach.
@@ -258,7 +255,7 @@ async fn lines(
     // The first item determines the HTTP status.
     let first = answers.next().await;
     let status = match &first {
-        Some(Err(status)) => json::http_status(status.code()),
+        Some(Err(status)) => json::http_status(status),
         Some(Ok(_)) | None => StatusCode::OK,
     };
     let lines = tokio_stream::iter(first).chain(answers).map(move |answer| {

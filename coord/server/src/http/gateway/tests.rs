@@ -8,6 +8,7 @@ use std::{
     task::{Context, Poll},
 };
 
+use http_body_util::BodyExt as _;
 use quorate_coord_api::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
@@ -30,12 +31,12 @@ use tonic::{
 use tower_service::Service;
 
 use super::*;
-use crate::{ClientName, Limits};
+use crate::{Limits, auth::Identity};
 
 type Answers<T> = ReceiverStream<Result<T, Status>>;
 
 /// The metadata and client name of the last request.
-type Seen = Arc<Mutex<(HeaderMap, Option<ClientName>)>>;
+type Seen = Arc<Mutex<(HeaderMap, Option<Identity>)>>;
 
 /// Answers each request with its sequence number, until the requests end or one is refused.
 #[derive(Clone, Default)]
@@ -274,7 +275,7 @@ async fn a_stream_error_sets_the_status_or_becomes_the_last_line() {
 #[tokio::test]
 async fn client_identity_and_metadata_reach_the_service() {
     let echo = Echo::default();
-    let name = ClientName(Some("ann".into()));
+    let name = Identity { name: Some("ann".into()), ..Identity::default() };
     let request = Request::builder()
         .uri("/v3beta/lease/grant")
         .header("Authorization", "secret.1")
@@ -334,7 +335,7 @@ async fn rejects_a_body_over_the_message_limit() {
         let endless = Body::new(StreamBody::new(endless));
         let (status, body) = ask(&Echo::default(), Request::builder().uri(path), endless).await;
         let body = body.collect().await.unwrap().to_bytes();
-        assert_eq!(status, StatusCode::TOO_MANY_REQUESTS, "{path}: {body:?}");
+        assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE, "{path}: {body:?}");
         assert!(body.starts_with(b"{\"error\":\"quorate: a request may have"), "{body:?}");
         assert_eq!(
             serde_json::from_slice::<serde_json::Value>(&body).unwrap()["code"],

@@ -13,7 +13,7 @@ use quorate_runtime_tokio::{Builder, SnapshotLimits, SnapshotPolicy};
 
 use quorate::settings::{SECRET_VARIABLE, Trust};
 
-use super::Settings;
+use super::{ROOT_PASSWORD_VARIABLE, Settings};
 use crate::{
     Hosts, Limits, QUOTA_BYTES, TlsFiles,
     node::{Address, Context as _, Error, ListenUrl, Result, listen, protocols, recording, values},
@@ -73,7 +73,28 @@ impl Settings {
         self.auto_compaction()?;
         self.limits().check().context("limits")?;
         protocols::validate(self)?;
+        self.validate_access()?;
         self.validate_listeners()
+    }
+
+    fn validate_access(&self) -> Result {
+        if self.root_password_file.is_some() && self.launch.has_root_password_variable {
+            return Err(Error::usage(format_args!(
+                "both --root-password-file and {ROOT_PASSWORD_VARIABLE} are set: give only one"
+            )));
+        }
+        if self.has_root_password() && self.allow_anonymous {
+            return Err(Error::usage(
+                "a root password makes every client log in, so --allow-anonymous would have no effect: give only one",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the node enables authentication by itself.
+    #[must_use]
+    pub const fn has_root_password(&self) -> bool {
+        self.root_password_file.is_some() || self.launch.has_root_password_variable
     }
 
     fn validate_members(&self, id: u64) -> Result {
@@ -230,10 +251,12 @@ impl Settings {
         listeners.iter().filter(|url| url.is_exposed() == any_exposed).filter_map(url).collect()
     }
 
-    /// Returns the host names that this node advertises or is allowed to answer to.
+    /// Returns the host names that this node advertises or is allowed to answer to, and those of its peers. No web page
+    /// controls any of them.
     pub(in crate::node) fn hosts(&self) -> Hosts {
         let mut names =
-            [&self.advertise_client_urls[..], &self.allowed_hosts, self.advertise.as_slice()].concat();
+            [&self.advertise_client_urls[..], &self.allowed_hosts, self.advertise.as_slice(), &self.peers]
+                .concat();
         let own = self.launch.members.iter().filter(|member| Some(member.id) == self.id);
         names.extend(own.flat_map(|own| own.client.iter().chain([&own.peer])).cloned());
         Hosts::new(&names)

@@ -31,6 +31,9 @@ pub use derived::{DEFAULT_PEER, MAX_THREADS, Member};
 pub use quorate::settings::SECRET_VARIABLE;
 pub use sources::Sources;
 
+/// The variable with the password that enables authentication. It has no flag, because other users can see those.
+pub const ROOT_PASSWORD_VARIABLE: &str = "QUORATE_ROOT_PASSWORD";
+
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
@@ -51,6 +54,8 @@ pub struct Launch {
     pub join_only: bool,
     /// Whether [`SECRET_VARIABLE`] is set.
     pub has_secret_variable: bool,
+    /// Whether [`ROOT_PASSWORD_VARIABLE`] is set.
+    pub has_root_password_variable: bool,
     /// Restrictions on the TLS of clients.
     pub tls_policy: TlsPolicy,
     /// Whether `quorate dev` started the process.
@@ -118,7 +123,11 @@ settings! {
         listen_client_urls: Vec<ListenUrl>, list("URLS", ListenUrl::parse_list), excludes = &["listen_client"];
         /// Client URLs of this node in the member list [default: those of the listeners]
         advertise_client_urls: Vec<String>, list("URLS", values::advertised_urls);
-        /// Further host names under which browsers may use the listeners without TLS or authentication; * for any
+        /// File with a password for the user root, in place of `QUORATE_ROOT_PASSWORD`; enables authentication if it is off
+        root_password_file: Option<PathBuf>, input_file();
+        /// While authentication is off, let every machine that reaches a client port read and change all data
+        allow_anonymous: bool, switch();
+        /// Further host names for HTTP requests without TLS or a login; * for any
         allowed_hosts: Vec<String>, list("A,B,C", values::hosts);
         /// Serve clients over TLS with this certificate (PEM)
         client_tls_cert: Option<PathBuf>, input_file(), key = "client-tls.cert", needs = &["client_tls_key"];
@@ -205,7 +214,7 @@ settings! {
         /// Domain of the DNS names
         dns_domain: String = "quorate", one("DOMAIN", values::text);
         /// How long DNS keeps answering after the node has lost contact with a quorum
-        dns_max_stale: u64 = "3600", one("SECONDS", values::whole_seconds::<u64>);
+        dns_max_stale: u64 = "15", one("SECONDS", values::whole_seconds::<u64>);
         /// Largest DNS answer over UDP, for a client whose EDNS buffer is that large
         dns_max_udp_bytes: u16 = "8192", one("BYTES", values::size::<u16>);
         /// Prefix of the keys that hold service instances

@@ -371,3 +371,9 @@ fn the_reference_page_has_every_setting() {
     let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md")).unwrap();
     assert!(page.ends_with(&tables), "docs/configuration.md must end with:\n{tables}");
 }
+
+/// An instance with the default TTL is gone after about ten seconds, and an election takes two.
+#[test]
+fn by_default_dns_outlasts_an_election_but_not_a_partition() {
+    assert!((10..=20).contains(&Settings::default().dns_max_stale));
+}

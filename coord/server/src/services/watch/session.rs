@@ -293,8 +293,10 @@ impl Session {
         }
         let ranges: Vec<_> = self.watches.values().map(|open| open.keys.clone()).collect();
         let author = self.author.clone();
+        let is_admitted = self.context.authenticator.admits(&self.caller);
         let are_permitted = move |machine: &Machine| {
-            ranges.iter().all(|(key, range_end)| machine.may_read(&author, key, range_end).is_ok())
+            (machine.auth_enabled() || is_admitted)
+                && ranges.iter().all(|(key, range_end)| machine.may_read(&author, key, range_end).is_ok())
         };
         if !matches!(self.context.read_local(are_permitted).await, Ok(true)) {
             return Err(self.end(Status::unavailable(PERMISSIONS_CHANGED)).await);

@@ -61,11 +61,12 @@ export const disconnected = () => new ApiError(Code.DISCONNECTED, "The node does
  * @param {string} path
  * @param {string | undefined} body
  * @param {AbortSignal} signal
+ * @param {Record<string, string>} [more] Further headers.
  * @returns {Promise<Response>}
  */
-export async function send(path, body, signal) {
+export async function send(path, body, signal, more) {
   const authorization = token.get();
-  const headers = authorization ? { authorization } : undefined;
+  const headers = authorization ? { ...more, authorization } : more;
   const response = await fetch(path, { method: body ? "POST" : "GET", headers, body, signal }).catch(() => {
     throw disconnected();
   });

@@ -1,18 +1,29 @@
 // The login dialog. It opens over the page, so that an expired token does not cost the user an edit.
 
 import { explain, isOutage, send, token } from "./api.js";
+import { cluster } from "./cluster.js";
 import { openDialog } from "./dialog.js";
-import { h, update } from "./dom.js";
+import { byId, h, update } from "./dom.js";
 import { notice } from "./widgets.js";
+
+/** Set in the tab's session storage if the node has not confirmed the last logout. */
+const UNCONFIRMED = "quorate-logout-unconfirmed";
+
+/** How long a logout waits for the node. */
+const LOGOUT_MS = 5000;
 
 /** @type {Promise<void> | null} */
 let pending = null;
+
+/** Whether the page has been emptied, and is about to be replaced. */
+export let isLeaving = false;
 
 /**
  * Resolves once the user has logged in. Concurrent callers share the dialog.
  * @returns {Promise<void>}
  */
 export function logIn() {
+  if (isLeaving) return new Promise(() => {});
   pending ??= (async () => {
     const reason = token.get() ? "Your session has expired." : "This cluster requires authentication.";
     // Browsers do not let a page ignore Escape, so the dialog is reopened.
@@ -22,10 +33,30 @@ export function logIn() {
   return pending;
 }
 
-/** Forgets the token, and everything that was read with it. */
-export function logOut() {
+/** Ends the token on every node, and forgets everything that was read with it. */
+export async function logOut() {
+  const ended = send("/ui/api/logout", "{}", AbortSignal.timeout(LOGOUT_MS));
   token.set(null);
-  location.reload();
+  emptyPage();
+  await ended.catch((error) => {
+    if (isOutage(error)) sessionStorage.setItem(UNCONFIRMED, "true");
+  });
+  startAgain();
+}
+
+/** Takes one user's data off the screen, and keeps the page from asking whether to stay. */
+function emptyPage() {
+  isLeaving = true;
+  for (const dialog of document.querySelectorAll("dialog")) dialog.remove();
+  byId("page").replaceChildren();
+  byId("account").replaceChildren();
+  document.title = "quorate";
+}
+
+/** Loads the console again, which drops all edits and pending requests. The old address may name a key. */
+export function startAgain() {
+  emptyPage();
+  location.replace(location.pathname);
 }
 
 /**
@@ -42,6 +73,8 @@ function ask(reason) {
     "form",
     {},
     h("p", {}, reason),
+    sessionStorage.getItem(UNCONFIRMED) &&
+      notice("warn", "The cluster did not confirm the logout, so that session ends only when it expires."),
     exposed && notice("warn", "This connection has no TLS. The password is sent unencrypted."),
     h("label", {}, "User", name),
     h("label", {}, "Password", password),
@@ -55,7 +88,10 @@ function ask(reason) {
     update(problem);
     try {
       token.set(await authenticate(name.value, password.value));
-      dialog.close("done");
+      sessionStorage.removeItem(UNCONFIRMED);
+      // Another user must not see what the page has read, or complete the requests that wait for this login.
+      if (cluster.status?.user && cluster.status.user !== name.value) startAgain();
+      else dialog.close("done");
     } catch (error) {
       const hint = isOutage(error) && " A login needs a running node and a quorum.";
       update(problem, notice("bad", explain(error), hint));
@@ -75,7 +111,10 @@ function ask(reason) {
 async function authenticate(name, password) {
   try {
     const request = JSON.stringify({ name, password });
-    return (await (await send("/v3/auth/authenticate", request, AbortSignal.timeout(30_000))).json()).token;
+    // A logout ends only the tokens that were requested with this header.
+    const headers = { "grpc-metadata-quorate-console": "true" };
+    const response = await send("/v3/auth/authenticate", request, AbortSignal.timeout(30_000), headers);
+    return (await response.json()).token;
   } catch (error) {
     if (error instanceof Error && error.message === "etcdserver: authentication is not enabled") return null;
     throw error;

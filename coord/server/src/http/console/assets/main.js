@@ -4,7 +4,7 @@ import { explain, onLoginRequired, token } from "./api.js";
 import { visible } from "./bytes.js";
 import { cluster, monitor } from "./cluster.js";
 import { byId, h, update } from "./dom.js";
-import { logIn, logOut } from "./login.js";
+import { isLeaving, logIn, logOut, startAgain } from "./login.js";
 import { keyPage } from "./pages/key.js";
 import { keysPage } from "./pages/keys.js";
 import { leasesPage } from "./pages/leases.js";
@@ -47,7 +47,7 @@ function route() {
     return h("a", { href: address(it.path), "aria-current": current && "page" }, it.label);
   });
   update(byId("navigation"), ...links);
-  if (!cluster.status) return;
+  if (!cluster.status || isLeaving) return;
   view?.close();
   const root = h("div");
   byId("page").replaceChildren(root);
@@ -78,13 +78,13 @@ function showState() {
     badge(tone, label),
     status && muted(`Member ${status.member} · v${status.version}`),
   );
-  if (!status) return;
+  if (!status || isLeaving) return;
   update(
     byId("account"),
     muted(status.user ? `Logged in as ${visible(status.user)}` : "Authentication is off"),
     status.user && token.get() && button("Log out", logOut),
   );
-  if (view && user && status.user !== user) location.reload();
+  if (view && user && status.user !== user) startAgain();
   user = status.user;
   if (!view) route();
 }

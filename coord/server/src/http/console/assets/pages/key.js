@@ -7,6 +7,7 @@ import { h, update } from "../dom.js";
 import { Editor } from "../editor.js";
 import { count, leaseId, size } from "../format.js";
 import { readHistory } from "../history.js";
+import { isLeaving } from "../login.js";
 import { ofKey } from "../spans.js";
 import { compareAndSwap, get } from "../store.js";
 import { placeholder } from "../view.js";
@@ -26,7 +27,7 @@ const HISTORY_STEP = 10;
 const drafts = new Map();
 
 addEventListener("beforeunload", (event) => {
-  if (drafts.size) event.preventDefault();
+  if (drafts.size && !isLeaving) event.preventDefault();
 });
 
 /** @param {View} view */

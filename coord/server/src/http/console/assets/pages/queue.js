@@ -109,7 +109,7 @@ function statistics({ ready, delayed, in_flight, oldest_sent_ms, totals = {} }, 
  * @param {Queue[]} sources
  * @returns {HTMLElement}
  */
-function settings({ name, bytes, settings = {} }, sources) {
+function settings({ name, bytes, totals, settings = {} }, sources) {
   const { dead_letter_queue, max_receives = 0, max_bytes } = settings;
   const after = `after ${plural(max_receives, "receive")}`;
   /** @type {[string, Child][]} */
@@ -117,7 +117,8 @@ function settings({ name, bytes, settings = {} }, sources) {
     ["Size", max_bytes ? `${size(bytes)} of ${size(max_bytes)}` : `${size(bytes)}, no limit of its own`],
     ["Visibility timeout", duration(settings.visibility_seconds ?? 0)],
     ["Delay", duration(settings.delay_seconds ?? 0)],
-    ["Retention", duration(settings.retention_seconds ?? 0)],
+    ["Retention", settings.retention_seconds ? duration(settings.retention_seconds) : "Unlimited"],
+    ["Expired and discarded", totals?.expired && plural(Number(totals.expired), "message")],
     ["Largest message", size(settings.max_message_bytes)],
     ["Deduplication", name.endsWith(".fifo") && (settings.content_deduplication ? "By id or body" : "By id")],
     ["Dead letters go to", dead_letter_queue ? row(queueLink(dead_letter_queue), after) : muted("No queue")],

@@ -14,7 +14,7 @@ import { address, badge, button, empty, muted, Paging, row } from "../widgets.js
  * @typedef {object} Queue
  * @property {string} name
  * @property {Settings} [settings]
- * @property {{ sent?: string, received?: string, acknowledged?: string }} [totals]
+ * @property {{ sent?: string, received?: string, acknowledged?: string, expired?: string }} [totals]
  * @property {string} [ready]
  * @property {string} [in_flight]
  * @property {string} [delayed]
