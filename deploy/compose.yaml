@@ -1,4 +1,4 @@
-# Three nodes on one machine. Put QUORATE_SECRET in a file .env beside this one; see README.md.
+# Three nodes on one machine. Put QUORATE_SECRET and QUORATE_ROOT_PASSWORD in a file .env beside this one; see README.md.
 name: quorate
 
 x-node: &node
@@ -7,8 +7,11 @@ x-node: &node
     dockerfile: deploy/Containerfile
   environment:
     QUORATE_SECRET: ${QUORATE_SECRET:?generate one with `openssl rand -hex 32`}
+    QUORATE_ROOT_PASSWORD: ${QUORATE_ROOT_PASSWORD:?generate one with `openssl rand -hex 16`}
+    # For `docker compose exec quorate-1 quorate …`.
+    QUORATE_USER: root:${QUORATE_ROOT_PASSWORD}
   healthcheck:
-    # The image has no HTTP client, and `quorate status` needs credentials once authentication is enabled.
+    # The image has no HTTP client, and `quorate status` would fail once root's password is changed.
     test:
       - CMD
       - bash

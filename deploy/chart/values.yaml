@@ -9,13 +9,20 @@ image:
 # Use an odd number. Before lowering it, remove the members: see deploy/README.md.
 replicas: 3
 
-# A Secret whose key `secret` holds the output of `quorate secret`. By default, the chart generates one.
+# A Secret whose key `secret` holds the output of `quorate secret`, and `root-password` the password of the user root.
+# By default, the chart generates one.
 existingSecret: ""
+
+# Lets every pod that reaches the client port read and change all data. By default, clients must log in.
+allowAnonymous: false
+
+# Host names besides those of the Services, for HTTP requests without TLS or a login, such as for /metrics.
+allowedHosts: []
 
 clientTLS:
   # A Secret with tls.crt and tls.key. By default, clients are served without TLS.
   secretName: ""
-  # Require client certificates issued by that Secret's ca.crt.
+  # Require client certificates issued by that Secret's ca.crt, in place of a login.
   requireCertificates: false
 
 # Further flags for `quorate serve`, such as --quota-backend-bytes=1073741824.

@@ -11,4 +11,5 @@ metadata:
     helm.sh/resource-policy: keep
 data:
   secret: {{ dig "data" "secret" (randBytes 32 | sha256sum | b64enc) $current | quote }}
+  root-password: {{ dig "data" "root-password" (randAlphaNum 32 | b64enc) $current | quote }}
 {{- end }}

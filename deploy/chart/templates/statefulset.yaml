@@ -7,6 +7,15 @@
 {{- if and .Values.clientTLS.requireCertificates (not .Values.clientTLS.secretName) }}
 {{- fail "clientTLS.requireCertificates needs clientTLS.secretName" }}
 {{- end }}
+{{- if and .Values.clientTLS.requireCertificates .Values.allowAnonymous }}
+{{- fail "allowAnonymous has no effect with clientTLS.requireCertificates: set only one" }}
+{{- end }}
+{{- $secret := .Values.existingSecret | default (printf "%s-peers" $name) }}
+{{- $hosts := .Values.allowedHosts }}
+{{- range $service := list $name (printf "%s-peers" $name) (printf "$(POD_NAME).%s-peers" $name) }}
+{{- $qualified := printf "%s.%s" $service $.Release.Namespace }}
+{{- $hosts = concat $hosts (list $service $qualified (printf "%s.svc" $qualified) (printf "%s.svc.%s" $qualified $.Values.clusterDomain)) }}
+{{- end }}
 {{- $peers := list }}
 {{- range until (int .Values.replicas) }}
 {{- $peers = append $peers (printf "%s-%d.%s:2380" $name . $domain) }}
@@ -52,6 +61,10 @@ spec:
             - --peers={{ join "," $peers }}
             - --listen-client={{ .Values.listenHost }}:2379
             - --listen-metrics-urls=http://{{ .Values.listenHost }}:2381
+            - --allowed-hosts={{ join "," $hosts }}
+            {{- if .Values.allowAnonymous }}
+            - --allow-anonymous
+            {{- end }}
             {{- if .Values.clientTLS.secretName }}
             - --client-tls-cert=/etc/quorate/clients/tls.crt
             - --client-tls-key=/etc/quorate/clients/tls.key
@@ -66,6 +79,14 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            {{- if not (or .Values.allowAnonymous .Values.clientTLS.requireCertificates) }}
+            - name: QUORATE_ROOT_PASSWORD
+              valueFrom:
+                secretKeyRef: {name: {{ quote $secret }}, key: root-password}
+            # For `kubectl exec POD -- quorate …`.
+            - name: QUORATE_USER
+              value: root:$(QUORATE_ROOT_PASSWORD)
+            {{- end }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380, protocol: UDP}
@@ -95,7 +116,7 @@ spec:
       volumes:
         - name: peers
           secret:
-            secretName: {{ .Values.existingSecret | default (printf "%s-peers" $name) | quote }}
+            secretName: {{ quote $secret }}
             defaultMode: 0440
         {{- with .Values.clientTLS.secretName }}
         - name: clients
