@@ -188,12 +188,11 @@ impl Reader {
         let chain =
             chains.next().ok_or_else(|| self.uncovered(&format!("{} cannot be restored", show(time))))?;
 
-        let Some(position) = chain.segments.iter().position(|segment| segment.time > time) else {
-            let last_timed = chain.segments.iter().rfind(|segment| segment.has_time());
-            return Ok(last_timed.map_or(chain.backup.index, |segment| segment.last));
-        };
+        // If no segment is later than `time`, one ends exactly then.
+        let first_later = chain.segments.iter().position(|segment| segment.time > time);
+        let position = first_later.or_else(|| chain.segments.iter().rposition(SegmentName::has_time));
+        let (earlier, later) = chain.segments.split_at(position.unwrap_or_default());
 
-        let (earlier, later) = chain.segments.split_at(position);
         let is_repeated = later.iter().any(|segment| segment.has_time() && segment.time + CLOCK_SKEW < time);
         let is_in_another_chain = chains.next().is_some();
         if is_repeated || is_in_another_chain {
@@ -203,54 +202,45 @@ impl Reader {
             )));
         }
 
-        self.index_within(chain.segments[position], earlier, chain.backup, time)
+        self.index_within(later[0], earlier, chain.backup.index, time)
     }
 
-    /// Finds `time` in the marks of the segment `name`, which follows `backup` and the `earlier` segments of its chain.
-    fn index_within(
-        &self,
-        name: SegmentName,
-        earlier: &[SegmentName],
-        backup: BackupId,
-        time: u64,
-    ) -> Result<u64> {
+    /// Finds `time` in the marks of the segment `name`. Its chain has a full backup at `start`, and the `earlier` segments.
+    fn index_within(&self, name: SegmentName, earlier: &[SegmentName], start: u64, time: u64) -> Result<u64> {
         let contents = self.client.fetch(Name::Segment(name)).wait()??;
         let segment = self.client.decode_segment(name, contents, 0)?;
 
-        // The last entry that is known to have been committed by `time`, and its own time.
+        // The last entry that is known to have been committed by `time`.
         let last_timed = earlier.iter().rfind(|segment| segment.has_time());
-        let mut index = last_timed.map_or(backup.index, |segment| segment.last);
-        let mut known_until = last_timed.map_or(0, |segment| segment.time);
+        let mut index = last_timed.map_or(start, |segment| segment.last);
+
+        // No entry after `index` was committed before this. Only a mark's lower bound shows that: the time of a mark, a
+        // segment or a backup may be long after the commits of later entries.
+        let mut earliest = 0;
 
         // Segments may overlap, so the marks of entries that an earlier one has are skipped.
-        let before = earlier.last().map_or(index, |segment| segment.last);
+        let before = earlier.last().map_or(start, |segment| segment.last);
         for mark in segment.marks.iter().filter(|mark| mark.last > before) {
-            if mark.time > time {
-                // The entries after `index` are left out, which is wrong if one was committed well before `time`.
-                let follows_unknown = index < before;
-                let earliest = if follows_unknown { 0 } else { mark.time.saturating_sub(mark.uncertainty) };
-                let earliest = earliest.max(known_until).max(backup.time);
-                let is_within_tolerance = earliest + TOLERANCE >= time;
-                if is_within_tolerance {
-                    break;
-                }
-
-                return Err(Error::Backup(format!(
-                    "{} cannot be restored, because the entries {} to {} were committed at unknown times between {} and \
-                     {}. Choose an index, such as {index} for the state before them, or another time",
-                    show(time),
-                    index + 1,
-                    mark.last,
-                    show(earliest),
-                    show(mark.time),
-                )));
+            let is_included = mark.time <= time;
+            let follows_untimed = index < before;
+            if is_included || !follows_untimed {
+                earliest = earliest.max(mark.time.saturating_sub(mark.uncertainty));
             }
-
+            if !is_included {
+                break;
+            }
             index = mark.last;
-            known_until = mark.time;
         }
 
-        Ok(index)
+        let is_within_tolerance = earliest + TOLERANCE >= time;
+        if is_within_tolerance {
+            return Ok(index);
+        }
+        Err(Error::Backup(format!(
+            "{} cannot be restored, because the entries after index {index} were committed at unknown times, perhaps \
+             before then. Choose an index, such as {index} for the state before them, or another time",
+            show(time),
+        )))
     }
 
     /// Returns the error for a moment that is not covered, with what is.
