@@ -82,7 +82,7 @@ pub use crate::env::environment;
 pub use manual::{FirstStart, Manual};
 pub use member::Member;
 pub(crate) use protocol::JOIN_TIMEOUT;
-pub(crate) use reading::CLOCK_TOLERANCE;
+pub(crate) use reading::{CLOCK_TOLERANCE, Estimate};
 pub(crate) use running::{AnyMember, NodeFile, REMINDER};
 pub(crate) use start::{RaftBuilder, Start};
 #[doc(hidden)]

@@ -17,7 +17,7 @@ use super::{
     address::Address,
     admin, moved,
     protocol::{self, Answer, Caller, Join, Refusal, Request, ResponseFrame, Standing, Welcome},
-    reading::Reading,
+    reading::{Estimate, Reading},
     respond::respond,
     state::{State, Unreadable},
 };
@@ -243,7 +243,7 @@ impl Presence {
     }
 
     /// Implements [`WallClock::now`](super::WallClock::now).
-    pub(super) fn confirmed_time(&self, since: Option<Instant>) -> Option<Duration> {
+    pub(super) fn confirmed_time(&self, since: Option<Instant>) -> Option<Estimate> {
         let reading = self.lock().reading?;
         let now = Instant::now();
 
@@ -253,7 +253,7 @@ impl Presence {
     }
 
     /// Like [`Presence::confirmed_time`], unless the time rests on this node's clock alone.
-    pub(super) fn witnessed_time(&self, since: Option<Instant>) -> Option<Duration> {
+    pub(super) fn witnessed_time(&self, since: Option<Instant>) -> Option<Estimate> {
         let has_witness = self.lock().reading?.has_witness;
         self.confirmed_time(since).filter(|_| has_witness)
     }

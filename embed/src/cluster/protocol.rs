@@ -161,6 +161,11 @@ pub(super) struct Status {
     /// It has yet to open its store, and knows of no other member, so it may be about to serve alone.
     #[prost(bool, tag = "20")]
     pub(super) is_opening: bool,
+    /// By how many µs `confirmed_time` may be ahead, and behind. Releases up to 0.1.3 report neither.
+    #[prost(uint64, tag = "21")]
+    pub(super) confirmed_lead: u64,
+    #[prost(uint64, tag = "22")]
+    pub(super) confirmed_lag: u64,
 }
 
 /// The facts that decide which of two clusters that have met goes on serving.

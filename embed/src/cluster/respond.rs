@@ -64,7 +64,11 @@ async fn answer_probe(presence: &Presence, caller: &Caller) -> Status {
     let mut status = status(&presence.settings, &presence.lock());
 
     status.wall_time = micros(presence.environment.clock.wall());
-    status.confirmed_time = presence.witnessed_time(None).map_or(0, micros);
+    if let Some(confirmed) = presence.witnessed_time(None) {
+        status.confirmed_time = micros(confirmed.time);
+        status.confirmed_lead = micros(confirmed.time - confirmed.earliest);
+        status.confirmed_lag = micros(confirmed.latest - confirmed.time);
+    }
 
     // An anonymous probe has no address.
     let Ok(address) = Address::parse(&caller.address) else { return status };

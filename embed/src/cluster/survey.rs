@@ -4,6 +4,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use quorate_core::{Index, NodeId};
 use quorate_transport_quic::Credentials;
+use tokio::{task::JoinSet, time::Instant};
 
 use super::{
     address::Address,
@@ -15,6 +16,12 @@ use crate::members::Record;
 /// Asks the other nodes. Not a stable interface.
 #[derive(Clone)]
 pub struct Survey(pub(super) Arc<Presence>);
+
+/// A node's status, and when it arrived.
+pub(super) struct Reply {
+    pub(super) status: Status,
+    pub(super) arrived: Instant,
+}
 
 impl fmt::Debug for Survey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -34,7 +41,7 @@ impl Survey {
     }
 
     /// Returns the answers of the nodes that can confirm the time.
-    pub(super) async fn ask_for_time(&self, is_retry: bool) -> Vec<Status> {
+    pub(super) async fn ask_for_time(&self, is_retry: bool) -> Vec<Reply> {
         // A node that has moved avoids unlisted members. After a failed survey, it also asks those that have connected
         // to it. The probe is anonymous, so even if this node is a copy, it cannot harm the original.
         let mut addresses = self.connected(|id, address| is_retry || self.0.may_contact(id, address));
@@ -45,18 +52,18 @@ impl Survey {
 
         // A peer that is listed under two names has only one clock.
         let mut answers = self.ask(addresses).await;
-        answers.sort_by(|a, b| a.address.cmp(&b.address));
-        answers.dedup_by(|a, b| a.address == b.address);
+        answers.sort_by(|a, b| a.status.address.cmp(&b.status.address));
+        answers.dedup_by(|a, b| a.status.address == b.status.address);
         answers
     }
 
     /// Returns the commit index that another member reports.
     pub(crate) async fn commit_of(&self, member: NodeId) -> Option<Index> {
         let addresses = self.connected(|id, address| id == member.0 && self.0.may_contact(id, address));
-        let statuses = self.ask(addresses).await;
+        let replies = self.ask(addresses).await;
 
         // 0 means that the member has not reported one.
-        let commit = statuses.first()?.commit;
+        let commit = replies.first()?.status.commit;
         (commit > 0).then_some(Index(commit))
     }
 
@@ -93,18 +100,21 @@ impl Survey {
         sponsor.clone()
     }
 
-    /// Probes `addresses` anonymously, and returns the statuses of the other nodes that answer.
-    async fn ask(&self, addresses: Vec<Address>) -> Vec<Status> {
+    /// Probes `addresses` anonymously, and returns the replies of the other nodes that answer.
+    async fn ask(&self, addresses: Vec<Address>) -> Vec<Reply> {
         let Some(network) = &self.0.environment.network else { return Vec::new() };
-        let requests = addresses.into_iter().map(|address| (address, Request::Probe(Caller::default())));
-        let answers = protocol::ask_all(network, requests.collect()).await;
+        let mut calls = JoinSet::new();
+        for address in addresses {
+            let network = network.clone();
+            calls.spawn(async move {
+                let status = protocol::ask(&*network, &address, Request::Probe(Caller::default())).await;
+                status.map(|status| Reply { status, arrived: Instant::now() })
+            });
+        }
 
         // An alias in the peer list can lead a node to itself.
         let own = self.0.settings.address();
-        answers
-            .into_iter()
-            .filter_map(|(_, status)| status.ok())
-            .filter(|status| status.address != own)
-            .collect()
+        let replies = calls.join_all().await.into_iter().flatten();
+        replies.filter(|reply| reply.status.address != own).collect()
     }
 }

@@ -10,8 +10,9 @@ use tracing::warn;
 
 use super::{
     Reminder, Survey,
-    protocol::{QUICK, Status},
-    reading::{Clocks, Reading},
+    protocol::QUICK,
+    reading::{Clocks, Estimate, Reading},
+    survey::Reply,
 };
 
 /// How often the peers are asked again.
@@ -55,7 +56,12 @@ impl WallClock {
 
     /// Returns the time, if a survey has confirmed it. With `since`, surveys that began before then do not count.
     pub fn now(&self, since: Option<Instant>) -> Option<Duration> {
-        self.survey.0.confirmed_time(since)
+        self.survey.0.confirmed_time(since).map(|confirmed| confirmed.time)
+    }
+
+    /// Like [`WallClock::now`], with how far the time may be off.
+    pub(crate) fn estimate(&self) -> Option<Estimate> {
+        self.survey.0.confirmed_time(None)
     }
 
     /// Asks the peers until [`WallClock::now`] has a result. Cancel-safe.
@@ -132,7 +138,7 @@ impl WallClock {
             }
         }
 
-        let answers = answers.iter().filter(|status| status.wall_time > 0).count();
+        let answers = answers.iter().filter(|reply| reply.status.wall_time > 0).count();
         *self.last() = Some(Attempt { ended: Instant::now(), answers, failure: result.err() });
 
         if self.now(None).is_none() && reminder.is_due("") {
@@ -141,19 +147,32 @@ impl WallClock {
     }
 
     /// Returns the time that `answers` confirm, or why they confirm none.
-    fn judge(&self, began: Instant, answers: &[Status]) -> Result<Reading, String> {
+    fn judge(&self, began: Instant, answers: &[Reply]) -> Result<Reading, String> {
         let presence = &self.survey.0;
         let ended = Instant::now();
 
-        let reported = |micros| (micros > 0).then(|| Duration::from_micros(micros));
+        // A peer has read its clock between the question and its own answer, however long the other answers took.
+        let reported = |reply: &Reply, [time, lead, lag]: [u64; 3]| {
+            let estimate = Estimate {
+                earliest: Duration::from_micros(time.saturating_sub(lead)),
+                time: Duration::from_micros(time),
+                latest: Duration::from_micros(time.saturating_add(lag)),
+            };
+            (time > 0).then(|| estimate.after(ended - reply.arrived, ended - began))
+        };
+        let wall_time = |reply: &Reply| reported(reply, [reply.status.wall_time, 0, 0]);
+        let confirmed_time = |reply @ Reply { status, .. }: &Reply| {
+            reported(reply, [status.confirmed_time, status.confirmed_lead, status.confirmed_lag])
+        };
+
         let previous = presence.lock().reading.filter(|reading| reading.has_witness);
         let earlier = match previous {
             Some(reading) => Some(reading.at(ended)),
-            None => answers.iter().find_map(|status| reported(status.confirmed_time)),
+            None => answers.iter().find_map(confirmed_time),
         };
         let clocks = Clocks {
             own: presence.environment.clock.wall(),
-            peers: answers.iter().filter_map(|status| reported(status.wall_time)).collect(),
+            peers: answers.iter().filter_map(wall_time).collect(),
             took: ended - began,
             earlier,
         };
@@ -162,7 +181,7 @@ impl WallClock {
         let confirmed = if has_witness {
             confirm_with_peers(&clocks, answers)?
         } else if self.may_trust_own_clock(answers) {
-            clocks.own
+            Estimate::exact(clocks.own)
         } else {
             return Err(NO_ANSWER.into());
         };
@@ -170,7 +189,7 @@ impl WallClock {
     }
 
     /// Returns whether this node may use its own clock, given that none of `answers` has a time.
-    fn may_trust_own_clock(&self, answers: &[Status]) -> bool {
+    fn may_trust_own_clock(&self, answers: &[Reply]) -> bool {
         // A sole voter is a quorum, and must not depend on peers that it only lists.
         if self.survey.is_sole_voter() {
             return true;
@@ -186,10 +205,10 @@ impl WallClock {
 }
 
 /// Returns the time that the clocks confirm, given that at least one peer has reported its own.
-fn confirm_with_peers(clocks: &Clocks, answers: &[Status]) -> Result<Duration, String> {
+fn confirm_with_peers(clocks: &Clocks, answers: &[Reply]) -> Result<Estimate, String> {
     let Some(confirmed) = clocks.confirm() else {
         return Err(match clocks.peers[..] {
-            [peer] => disagreement(clocks.own.abs_diff(peer), answers),
+            [peer] => disagreement(clocks.own.abs_diff(peer.time), answers),
             _ => NO_ANSWER.into(),
         });
     };
@@ -200,8 +219,9 @@ fn confirm_with_peers(clocks: &Clocks, answers: &[Status]) -> Result<Duration, S
     Ok(confirmed)
 }
 
-fn disagreement(difference: Duration, answers: &[Status]) -> String {
-    let peer = answers.iter().find(|status| status.wall_time > 0).map_or("", |status| &status.address);
+fn disagreement(difference: Duration, answers: &[Reply]) -> String {
+    let peer =
+        answers.iter().find(|reply| reply.status.wall_time > 0).map_or("", |reply| &reply.status.address);
     format!(
         "the clocks of this node and of {} differ by {} s. Correct the wrong one, or start another member",
         peer.escape_debug(),

@@ -92,7 +92,7 @@ impl Uploader {
         let now = self.now().await.ok_or_else(|| failed(self.clock.problem()))?;
         let id = BackupId {
             index: snapshot.last.index.0,
-            time: micros(now),
+            time: micros(now.latest),
             node: self.raft.id().0,
             key: self.objects.key(),
         };

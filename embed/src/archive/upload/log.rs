@@ -7,10 +7,13 @@ use quorate_runtime_tokio::{Feed, FeedError, FeedItem};
 use tokio::time::{Instant, sleep};
 
 use super::{Host, Uploader, progress::Job};
-use crate::archive::{
-    Segment,
-    format::Fingerprint,
-    names::{Name, SegmentName},
+use crate::{
+    archive::{
+        Segment,
+        format::Fingerprint,
+        names::{Name, SegmentName},
+    },
+    cluster::Estimate,
 };
 
 /// A segment is uploaded early once it has this size.
@@ -19,6 +22,10 @@ const SIMULATED_SEGMENT_BYTES: usize = 2 << 10;
 
 /// The time between two looks at the log while a segment fills, so that no commit has to wake this task.
 const POLL: Duration = Duration::from_millis(50);
+
+/// This much of the clock's possible error is not recorded. No survey is instant, so right clocks would otherwise date
+/// each entry too late, and a restore to the moment after a write would lack it.
+const CLOCK_PRECISION: Duration = Duration::from_millis(250);
 
 /// The place in the log from which the uploads go on.
 struct Cursor {
@@ -206,10 +213,14 @@ impl Uploader {
     }
 
     /// Returns the time since the Unix epoch, if peers confirm it. One wrong clock must not decide it.
-    pub(super) async fn now(&self) -> Option<Duration> {
+    pub(super) async fn now(&self) -> Option<Estimate> {
         if self.clock.now(None).is_none() {
             self.clock.refresh().await;
         }
-        self.clock.now(None)
+
+        let Estimate { earliest, time, latest } = self.clock.estimate()?;
+        let earliest = time.min(earliest + CLOCK_PRECISION);
+        let latest = time.max(latest.saturating_sub(CLOCK_PRECISION));
+        Some(Estimate { earliest, time, latest })
     }
 }

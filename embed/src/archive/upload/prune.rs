@@ -28,7 +28,7 @@ impl Uploader {
 
         let mut catalog = Catalog::default();
         catalog.extend(self.objects.list(&names::folder(self.cluster, "full"), None).await?);
-        let Some(base) = oldest_to_keep(&catalog, now, self.retention) else { return Ok(()) };
+        let Some(base) = oldest_to_keep(&catalog, now.earliest, self.retention) else { return Ok(()) };
 
         // Without its key, the base cannot be read back.
         if !self.objects.has_key(base.key) {

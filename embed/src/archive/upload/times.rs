@@ -13,9 +13,12 @@ use quorate_core::{Index, LogId, Term};
 use quorate_runtime_tokio::{AnyMachine, Node};
 use tokio::time::{Instant, sleep};
 
-use crate::archive::{
-    format::Mark,
-    names::{UNKNOWN_TIME, micros},
+use crate::{
+    archive::{
+        format::Mark,
+        names::{UNKNOWN_TIME, micros},
+    },
+    cluster::Estimate,
 };
 
 /// Beyond this number, the older half of the spans are joined in pairs.
@@ -87,18 +90,18 @@ impl CommitTimes {
     }
 
     /// Returns the marks of the entries `first..=last`. `now` is the time since the Unix epoch, if that is known.
-    pub(super) fn marks(&self, first: u64, last: u64, now: Option<Duration>) -> Vec<Mark> {
+    pub(super) fn marks(&self, first: u64, last: u64, now: Option<Estimate>) -> Vec<Mark> {
         let Some(now) = now else { return vec![Mark { last, time: UNKNOWN_TIME, uncertainty: 0 }] };
         let instant = Instant::now();
-        let time_of = |at: Instant| micros(now.saturating_sub(instant - at));
+        let time_of = |at: Instant, now: Duration| micros(now.saturating_sub(instant - at));
 
         let record = self.lock();
         let start = record.spans.partition_point(|span| span.last < first);
         let mut marks = Vec::new();
 
         for span in record.spans.range(start..) {
-            let time = time_of(span.latest);
-            let earliest = span.earliest.map_or(0, time_of);
+            let time = time_of(span.latest, now.latest);
+            let earliest = span.earliest.map_or(0, |at| time_of(at, now.earliest));
             marks.push(Mark { last: span.last.min(last), time, uncertainty: time - earliest });
             if span.last >= last {
                 return marks;
@@ -106,7 +109,7 @@ impl CommitTimes {
         }
 
         // The remaining entries were applied while the record began, so their time is unknown.
-        marks.push(Mark { last, time: micros(now), uncertainty: micros(now) });
+        marks.push(Mark { last, time: micros(now.latest), uncertainty: micros(now.latest) });
         marks
     }
 
@@ -179,7 +182,7 @@ mod tests {
                 .map(|mark| (mark.last, mark.time / 1_000_000, mark.uncertainty / 1_000_000))
                 .collect()
         };
-        let now = Some(Duration::from_secs(100));
+        let now = Some(Estimate::exact(Duration::from_secs(100)));
         assert_eq!(in_seconds(times.marks(2, 7, now)), [(2, 97, 97), (4, 98, 0), (5, 99, 99), (7, 100, 0)]);
         assert_eq!(in_seconds(times.marks(3, 4, None)), [(4, 0, 0)]);
         assert_eq!(times.age_after(2), Duration::from_secs(2));
@@ -197,7 +200,7 @@ mod tests {
             times.record(id(index), true);
         }
 
-        let marks = times.marks(1, count, Some(Duration::from_millis(count)));
+        let marks = times.marks(1, count, Some(Estimate::exact(Duration::from_millis(count))));
         assert!(marks.len() <= MAX_SPANS);
         let mut first = 1;
         for mark in marks {
