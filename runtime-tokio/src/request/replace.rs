@@ -102,6 +102,9 @@ impl Shared {
             store.open(group, last)
         };
         let opened = blocking(&self.host.runner, open).await.map_err(|error| error.to_string())?;
+
+        // If this node has written a newer marker during the transfer, that is what the peer reports it to hold.
+        let opened = opened.filter(|reader| !reader.info().is_marker());
         opened.ok_or_else(|| format!("the fetched snapshot at {last} is damaged, or has been replaced"))
     }
 

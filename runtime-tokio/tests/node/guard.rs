@@ -9,11 +9,11 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{Index, NodeId};
+use quorate_core::{Index, NodeId, Snapshot, SnapshotInfo, SnapshotWriter as _, Snapshots as _, Store as _};
 use quorate_runtime_tokio::{BoxFuture, Node, SnapshotGuard, SnapshotPolicy};
 use tokio::time::sleep;
 
-use crate::support::{Cluster, Words, spawn_propose, until_status, within};
+use crate::support::{Cluster, GROUP, Words, spawn_propose, until_status, within};
 
 #[derive(Default)]
 struct Guard {
@@ -100,6 +100,29 @@ async fn a_state_is_replaced_by_an_older_snapshot_and_the_log_after_it() {
     cluster.start_node(node.id(), |builder| builder).await;
     assert_eq!(cluster.node(node.id()).status().await.unwrap().raft.snapshot, snapshot);
     assert_eq!(cluster.converged().await.len(), 18);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_marker_that_overtakes_a_fetched_snapshot_is_not_restored() {
+    let cluster = Cluster::in_virtual_time(3).started(|builder| builder).await;
+    let source = cluster.leader().await;
+    let node = cluster.node(cluster.others(source)[0]);
+
+    write(node, 3).await;
+    let snapshot = cluster.node(source).snapshot().await.unwrap();
+    write(node, 3).await;
+    cluster.converged().await;
+
+    // The store has the marker, and the driver has yet to hear of it.
+    let status = node.status().await.unwrap().raft;
+    let at = Snapshot { last: status.last, membership: status.membership };
+    let mut marker = cluster.stores[&node.id()].snapshots().take(GROUP, &at).unwrap();
+    marker.write(SnapshotInfo::MARKER).unwrap();
+    marker.publish().unwrap();
+
+    let error = within(node.replace_state(vec![source], snapshot.index)).await.unwrap_err();
+    assert!(error.contains("has been replaced"), "{error}");
+    assert_eq!(cluster.converged().await.len(), 6);
 }
 
 #[tokio::test(start_paused = true)]
