@@ -14,7 +14,9 @@ use crate::telemetry::record::{DumpError, RecordingDump, RecordingStatus};
 use crate::{
     divergence::{Agreement, Divergence},
     feed::Feed,
-    request::{BackupState, InitialState, Retry, Shared, inbox::DriverStatus, pending::AdminOp},
+    request::{
+        BackupState, CommitObserver, InitialState, Retry, Shared, inbox::DriverStatus, pending::AdminOp,
+    },
     snapshot::{SnapshotCounts, SnapshotGuard, SnapshotProgress},
     transport::BoxFuture,
     types::{
@@ -206,10 +208,10 @@ impl<S: StateMachine> Node<S> {
     }
 
     /// Keeps the last `bytes` of applied entries in memory for later [feeds](Node::subscribe), and calls `on_commit`
-    /// before committed entries are applied. The observer gets the id of the last such entry, and whether this node has
-    /// committed them as the leader. It runs on the driver's task, so it must be quick. Only the first observer counts.
+    /// before committed entries are applied. The observer gets their indexes and, if this node has appended them as the
+    /// leader, when it was elected. It runs on the driver's task, so it must be quick. Only the first observer counts.
     #[doc(hidden)]
-    pub fn follow_log(&self, bytes: usize, on_commit: Box<dyn Fn(LogId, bool) + Send + Sync>) {
+    pub fn follow_log(&self, bytes: usize, on_commit: CommitObserver) {
         self.shared().recent.retain(bytes);
         self.shared().on_commit.get_or_init(|| on_commit);
     }

@@ -3,6 +3,7 @@
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use quorate_core::{Action, Apply, Event, Index, Input, RoleKind, Run, Snapshot, driver::internal::Core};
+use tokio::time::Instant;
 use tracing::debug;
 
 use super::{Driver, apply::Job, events, notices};
@@ -67,10 +68,9 @@ impl Driver {
         self.snapshots.submitted(apply.last(), bytes);
 
         if let Some(observer) = self.shared.on_commit.get() {
-            let is_leader = self.raft.role() == RoleKind::Leader;
             for run in &apply.entries {
-                let is_own = is_leader && run.term() == self.raft.term();
-                observer(run.last_id(), is_own);
+                let own_term = self.last_led.filter(|(term, _)| *term == run.term());
+                observer(run.first()..=run.last(), own_term.map(|(_, began)| began));
             }
         }
 
@@ -136,6 +136,7 @@ impl Driver {
         self.snapshots.event(event, self.raft.commit());
 
         match event {
+            Event::Role { term, role: RoleKind::Leader } => self.last_led = Some((*term, Instant::now())),
             Event::Membership { .. } => self.sync_unreachable(),
             Event::Transfer { to: None } => self.transfer_ended(),
             _ => {}

@@ -51,7 +51,7 @@ use std::{
 };
 
 use quorate_core::{
-    Index, Input, Instant, ReadKind, Receipt, Rejected, Token,
+    Index, Input, Instant, ReadKind, Receipt, Rejected, Term, Token,
     driver::{
         Screen,
         internal::{Core, GroupRules, Stall},
@@ -132,6 +132,8 @@ pub(crate) struct Driver {
     heartbeat_grid: Option<NonZeroU64>,
     /// The time of the last drain of the inbox.
     now: Instant,
+    /// The last term in which this node has led, and when it was elected.
+    last_led: Option<(Term, tokio::time::Instant)>,
     /// The last index submitted to the apply worker.
     submitted: Index,
     applied: Index,
@@ -203,6 +205,7 @@ impl Driver {
             last_token: Token(FIRST_REQUEST_TOKEN),
             heartbeat_grid,
             now: parts.now,
+            last_led: None,
             submitted: parts.applied,
             applied: parts.applied,
             batching: Batching::default(),

@@ -1,6 +1,7 @@
 //! The state that a group's handles, driver, workers and transport share.
 
 use std::{
+    ops::RangeInclusive,
     sync::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -9,10 +10,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{
-    GroupId, Index, LogId, Message, NodeId, RoleKind, Snapshot, Term, driver::internal::Report,
+use quorate_core::{GroupId, Index, Message, NodeId, RoleKind, Snapshot, Term, driver::internal::Report};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
 };
-use tokio::sync::{Notify, watch};
 
 use super::{
     acknowledged::Acknowledged,
@@ -41,7 +43,7 @@ use crate::{
 pub(crate) type Stamp = Box<dyn Fn(Bytes) -> Bytes + Send + Sync>;
 
 /// See [`Node::follow_log`](crate::Node::follow_log).
-pub(crate) type CommitObserver = Box<dyn Fn(LogId, bool) + Send + Sync>;
+pub(crate) type CommitObserver = Box<dyn Fn(RangeInclusive<Index>, Option<Instant>) + Send + Sync>;
 
 /// The state that a group's handles, driver, workers and transport share.
 pub(crate) struct Shared {

@@ -23,6 +23,7 @@ mod times;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    future::pending,
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -100,6 +101,8 @@ pub struct Uploader {
     state: Mutex<State>,
     /// Notified when a full backup may have become due.
     changed: Notify,
+    /// Notified when the node is about to shut down.
+    flushed: Notify,
 }
 
 #[derive(Default)]
@@ -160,7 +163,7 @@ impl Uploader {
         let times = Arc::new(CommitTimes::default());
         let observer = times.clone();
         let recent_bytes = if archive.objects.is_simulated() { 2 << 10 } else { RECENT_BYTES };
-        raft.follow_log(recent_bytes, Box::new(move |last, is_own| observer.record(last, is_own)));
+        raft.follow_log(recent_bytes, Box::new(move |entries, elected| observer.record(entries, elected)));
         times.record_past(raft.progress().borrow().commit);
 
         Self {
@@ -174,6 +177,7 @@ impl Uploader {
             times,
             state: Mutex::default(),
             changed: Notify::new(),
+            flushed: Notify::new(),
         }
     }
 
@@ -187,14 +191,24 @@ impl Uploader {
             tokio::select! {
                 biased;
                 _ = self.raft.stopped() => {}
-                () = self.times.follow_leaders(&self.raft) => {}
+                () = self.bound_commit_times() => {}
                 () = self.upload_log(host) => {}
                 () = self.maintain(host) => {}
             }
         })
     }
 
-    /// Waits briefly until what is committed now can be restored, if that is this node's job.
+    /// Never returns.
+    async fn bound_commit_times(&self) {
+        // A shutdown would wait for a pending read, which does not end if the other nodes have stopped first.
+        tokio::select! {
+            biased;
+            () = self.flushed.notified() => pending().await,
+            () = self.times.keep_reading(&self.raft) => {}
+        }
+    }
+
+    /// Before a shutdown, waits briefly until what is committed now can be restored, if that is this node's job.
     pub fn flush(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             let deadline = Instant::now() + FLUSH_TIME;
@@ -206,6 +220,8 @@ impl Uploader {
             let has_failed =
                 || [Job::Log, Job::Backup].iter().any(|job| self.state().errors.contains_key(job));
             self.wait_until(deadline, &|| !awaits_backup() || has_failed()).await;
+
+            self.flushed.notify_one();
 
             let is_uploaded = self.state().uploaded >= commit;
             let is_restorable = is_uploaded && !awaits_backup();

@@ -1,21 +1,24 @@
-//! [`CommitTimes`]: when this node has learned that entries were committed.
+//! [`CommitTimes`]: between which moments each entry was committed.
 //!
 //! Most entries carry no time. Followers keep this record too, because the leader may die before it has uploaded its own.
+//!
+//! A node may hear of a commit any time later: after a restart, behind a slow disk or link, or in a paused process. So
+//! hearing of it is only the upper bound. The lower bound is the last moment at which the entry was provably not committed.
 
 use std::{
     collections::VecDeque,
-    future::pending,
+    ops::RangeInclusive,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use quorate_core::{Index, LogId, Term};
-use quorate_runtime_tokio::{AnyMachine, Node};
-use tokio::time::{Instant, sleep};
+use quorate_core::Index;
+use quorate_runtime_tokio::{AnyMachine, Consistency, Node};
+use tokio::time::{Instant, sleep_until};
 
 use crate::{
     archive::{
-        format::Mark,
+        format::{Mark, TOLERANCE},
         names::{UNKNOWN_TIME, micros},
     },
     cluster::Estimate,
@@ -24,7 +27,8 @@ use crate::{
 /// Beyond this number, the older half of the spans are joined in pairs.
 const MAX_SPANS: usize = 16_384;
 
-const RETRY: Duration = Duration::from_millis(100);
+/// The time between two reads. It adds to each entry's uncertainty, so it leaves most of the tolerance for delays.
+const READ_INTERVAL: Duration = Duration::from_micros(TOLERANCE / 4);
 
 #[derive(Default)]
 pub(super) struct CommitTimes(Mutex<Record>);
@@ -32,60 +36,46 @@ pub(super) struct CommitTimes(Mutex<Record>);
 #[derive(Default)]
 struct Record {
     spans: VecDeque<Span>,
-    /// The term in which this node has caught up with a leader that it still has.
-    current_term: Option<Term>,
+    /// This node has heard of everything that was committed before then.
+    complete_until: Option<Instant>,
 }
 
 /// The entries after the previous span, up to `last`.
 #[derive(Clone, Copy)]
 struct Span {
     last: u64,
-    /// `None` if they may have been committed long before this node heard of it.
+    /// None of them was committed before then.
     earliest: Option<Instant>,
+    /// When this node heard of the first, and of the last.
+    heard: Instant,
     latest: Instant,
 }
 
 impl CommitTimes {
-    /// Notes that the entries up to `last` are committed. `is_own` if this node has just committed them as the leader.
-    pub(super) fn record(&self, last: LogId, is_own: bool) {
-        let now = Instant::now();
+    /// Notes that `entries` are committed. If this node has appended them as the leader, it was `elected` before.
+    pub(super) fn record(&self, entries: RangeInclusive<Index>, elected: Option<Instant>) {
         let mut record = self.lock();
+        let earliest = record.complete_until.max(elected);
 
-        // A node that is still catching up may learn of a commit long after it has happened.
-        let is_prompt = is_own || record.current_term == Some(last.term);
-        record.push(Span { last: last.index.0, earliest: is_prompt.then_some(now), latest: now });
+        // The bound does not hold for entries that were applied before the record began, or came in a snapshot.
+        record.push(entries.start().0 - 1, None);
+        record.push(entries.end().0, earliest);
     }
 
     /// Covers what was committed before the record began.
     pub(super) fn record_past(&self, commit: Index) {
-        let mut record = self.lock();
-        match record.spans.front_mut() {
-            Some(first) => first.earliest = None,
-            None => record.push(Span { last: commit.0, earliest: None, latest: Instant::now() }),
-        }
+        self.lock().push(commit.0, None);
     }
 
-    /// Keeps track of whether this node is up to date. Never returns.
-    pub(super) async fn follow_leaders(&self, raft: &Node<AnyMachine>) {
-        let mut leadership = raft.leadership();
+    /// Keeps proving that this node is up to date. Never returns.
+    pub(super) async fn keep_reading(&self, raft: &Node<AnyMachine>) {
         loop {
-            let current = *leadership.borrow_and_update();
-            self.lock().current_term = None;
-
-            // After a linearizable read, this node has everything that was committed before it.
-            let catch_up = async {
-                while current.leader.is_none() || raft.read(|_| ()).await.is_err() {
-                    sleep(RETRY).await;
-                }
-                self.lock().current_term = Some(current.term);
-                pending::<()>().await;
-            };
-
-            tokio::select! {
-                biased;
-                changed = leadership.changed() => if changed.is_err() { pending::<()>().await },
-                () = catch_up => {}
+            // After a linearizable read, this node has everything that was committed before the read began.
+            let began = Instant::now();
+            if raft.glance(Consistency::Linearizable, |_| ()).await.is_ok() {
+                self.lock().complete_until = Some(began);
             }
+            sleep_until(began + READ_INTERVAL).await;
         }
     }
 
@@ -117,7 +107,7 @@ impl CommitTimes {
     pub(super) fn age_after(&self, index: u64) -> Duration {
         let record = self.lock();
         let next = record.spans.get(record.spans.partition_point(|span| span.last <= index));
-        next.map_or(Duration::ZERO, |span| span.earliest.unwrap_or(span.latest).elapsed())
+        next.map_or(Duration::ZERO, |span| span.heard.elapsed())
     }
 
     /// Frees the times up to `index`, which the archive has.
@@ -140,18 +130,18 @@ impl CommitTimes {
 }
 
 impl Record {
-    fn push(&mut self, span: Span) {
-        let is_known = self.spans.back().is_some_and(|back| back.last >= span.last);
+    fn push(&mut self, last: u64, earliest: Option<Instant>) {
+        let is_known = last <= self.spans.back().map_or(0, |back| back.last);
         if is_known {
             return;
         }
-        self.spans.push_back(span);
+        let now = Instant::now();
+        self.spans.push_back(Span { last, earliest, heard: now, latest: now });
 
         if self.spans.len() > MAX_SPANS {
             let older: Vec<Span> = self.spans.drain(..MAX_SPANS / 2).collect();
             for [first, second] in older.as_chunks().0.iter().rev() {
-                let earliest = first.earliest.filter(|_| second.earliest.is_some());
-                self.spans.push_front(Span { earliest, ..*second });
+                self.spans.push_front(Span { last: second.last, latest: second.latest, ..*first });
             }
         }
     }
@@ -163,18 +153,22 @@ mod tests {
 
     use super::*;
 
-    fn id(index: u64) -> LogId {
-        LogId::new(Term(1), Index(index))
-    }
-
     #[tokio::test(start_paused = true)]
-    async fn only_a_prompt_commit_has_an_exact_time() {
+    async fn an_entry_may_be_as_old_as_the_last_proof_that_it_was_not_committed() {
         let times = CommitTimes::default();
+        let second = async || advance(Duration::from_secs(1)).await;
         times.record_past(Index(2));
-        for (index, is_own) in [(4, true), (5, false), (9, true)] {
-            advance(Duration::from_secs(1)).await;
-            times.record(id(index), is_own);
+
+        // At 95 s, a read has found nothing new. The node then lags, and is elected at 98 s.
+        times.lock().complete_until = Some(Instant::now());
+        for (first, last) in [(3, 4), (5, 5), (7, 7)] {
+            second().await;
+            times.record(Index(first)..=Index(last), None);
         }
+        let elected = Instant::now();
+        second().await;
+        times.record(Index(8)..=Index(9), Some(elected));
+        second().await;
 
         let in_seconds = |marks: Vec<Mark>| -> Vec<_> {
             marks
@@ -183,12 +177,13 @@ mod tests {
                 .collect()
         };
         let now = Some(Estimate::exact(Duration::from_secs(100)));
-        assert_eq!(in_seconds(times.marks(2, 7, now)), [(2, 97, 97), (4, 98, 0), (5, 99, 99), (7, 100, 0)]);
+        let expected = [(2, 95, 95), (4, 96, 1), (5, 97, 2), (6, 98, 98), (7, 98, 3), (8, 99, 1)];
+        assert_eq!(in_seconds(times.marks(2, 8, now)), expected);
         assert_eq!(in_seconds(times.marks(3, 4, None)), [(4, 0, 0)]);
-        assert_eq!(times.age_after(2), Duration::from_secs(2));
+        assert_eq!(times.age_after(2), Duration::from_secs(4));
 
         times.forget_through(4);
-        assert_eq!(in_seconds(times.marks(1, 4, now)), [(4, 98, 98)]);
+        assert_eq!(in_seconds(times.marks(1, 4, now)), [(4, 96, 96)]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -197,9 +192,10 @@ mod tests {
         let count = 3 * MAX_SPANS as u64;
         for index in 1..=count {
             advance(Duration::from_millis(1)).await;
-            times.record(id(index), true);
+            times.record(Index(index)..=Index(index), Some(Instant::now()));
         }
 
+        assert_eq!(times.age_after(0), Duration::from_millis(count - 1));
         let marks = times.marks(1, count, Some(Estimate::exact(Duration::from_millis(count))));
         assert!(marks.len() <= MAX_SPANS);
         let mut first = 1;
