@@ -46,6 +46,8 @@ mod reader;
 #[cfg(feature = "archive")]
 mod s3;
 mod settings;
+#[cfg(all(test, feature = "testing"))]
+mod tests;
 mod upload;
 mod verify;
 
