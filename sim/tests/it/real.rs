@@ -137,8 +137,13 @@ fn two_workloads_choose_where_the_service_keeps_its_state() {
 
 #[test]
 fn archives_are_reproducible_and_reach_their_paths() {
-    let counts =
-        ["moments restored", "calls of the bucket failed", "objects pruned", "commands that panicked"];
+    let counts = [
+        "moments restored",
+        "times resolved",
+        "calls of the bucket failed",
+        "objects pruned",
+        "commands that panicked",
+    ];
     check_workload("archive", Options::new(0), 4, counts);
 }
 

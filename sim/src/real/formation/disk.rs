@@ -16,7 +16,7 @@ use super::{
     history::{History, NodeKey},
     hosts::World,
     operator,
-    plan::WrongClock,
+    plan::{CLOCK_ERROR, WrongClock},
     restore,
 };
 use crate::{
@@ -28,8 +28,6 @@ const NODE_FILE: &str = "quorate.node";
 
 /// The wall-clock time at which every run begins, since the Unix epoch: the start of 2030.
 pub(super) const START: Duration = Duration::from_secs(1_893_456_000);
-
-const CLOCK_ERROR: Duration = Duration::from_secs(86_400);
 
 /// Returns what a correct wall clock shows, since the Unix epoch.
 pub(super) fn true_time(run: &Run) -> Duration {
@@ -113,8 +111,8 @@ impl Clock for DataDir {
             return time + CLOCK_ERROR;
         }
         match self.world.plan.wrong_clock {
-            Some(WrongClock { slot, is_fast: true }) if slot == self.server.slot => time + CLOCK_ERROR,
-            Some(WrongClock { slot, is_fast: false }) if slot == self.server.slot => time - CLOCK_ERROR,
+            Some(WrongClock { slot, is_fast: true, error }) if slot == self.server.slot => time + error,
+            Some(WrongClock { slot, is_fast: false, error }) if slot == self.server.slot => time - error,
             Some(_) | None => time,
         }
     }

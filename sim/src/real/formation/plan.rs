@@ -18,6 +18,9 @@ const SERVICE_DURATION: u64 = 15_000_000;
 /// The founders of the `rollback` workload have this long to form their cluster before a host joins, in µs.
 const JOINERS_AFTER: u64 = 5_000_000;
 
+/// How far a wrong clock is off, unless the workload draws less.
+pub(super) const CLOCK_ERROR: Duration = Duration::from_secs(86_400);
+
 /// Times are in µs.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
@@ -67,11 +70,12 @@ pub(super) struct Plan {
     pub(super) clocks_jump: bool,
 }
 
-/// A host whose wall clock is off by a day.
+/// A host whose wall clock is off.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WrongClock {
     pub(super) slot: usize,
     pub(super) is_fast: bool,
+    pub(super) error: Duration,
 }
 
 /// A fault that the environment's own schedule lacks.
@@ -230,8 +234,11 @@ impl Plan {
             ambush: 0.0,
             trouble_interval: 8_000_000,
             careful: true,
-            wrong_clock: has_wrong_clock
-                .then(|| WrongClock { slot: rng.index(founders), is_fast: rng.chance(0.7) }),
+            wrong_clock: has_wrong_clock.then(|| WrongClock {
+                slot: rng.index(founders),
+                is_fast: rng.chance(0.7),
+                error: CLOCK_ERROR,
+            }),
             ..plan
         }
     }
@@ -302,7 +309,20 @@ impl Plan {
 
     /// Draws the settings for a cluster with an archive. Odd seeds run on tables.
     pub(super) fn for_archive(options: &Options) -> Self {
-        let plan = Self::for_service(options, false);
+        let mut plan = Self::for_service(options, false);
+        let rng = &mut Rng::new(options.seed, Purpose::Rare);
+
+        // A time goes wrong if peers report theirs late, or if a clock is off by too little to be obvious.
+        plan.late_calls = Self::draw(options).late_calls;
+        if let Some(clock) = &mut plan.wrong_clock {
+            clock.error = rng.pick(&[CLOCK_ERROR, Duration::from_millis(1_500), Duration::from_secs(3)]);
+        }
+
+        // So does that of a commit, if a node hears of it late.
+        let allowed = Fault::allowed(options.profile, &options.without);
+        let stalls = [Fault::SlowDisk; 4].into_iter().filter(|fault| allowed.contains(fault));
+        plan.faults.extend(stalls.take(rng.pick(&[0, 4])));
+
         if options.seed.is_multiple_of(2) { plan } else { plan.with_tables(options) }
     }
 

@@ -12,13 +12,14 @@ mod notes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    iter::successors,
     sync::{Arc, Mutex},
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use quorate::{
     Builder, Error, Replicate, Typed,
-    archive::{Archive, Range},
+    archive::{Archive, Range, Reader},
     history::{History, Moment, Replay},
     simulation::{Cause, Effect, Observer},
     tables::Tables,
@@ -43,17 +44,21 @@ use notes::{Command, InMemory, OnTables};
 // The workload's own counters.
 const RESTORED: &str = "moments restored";
 const GAPS: &str = "gaps in the archive";
+const RESOLVED_TIMES: &str = "times resolved";
 const REFUSED_TIMES: &str = "uncertain times refused";
 const PANICKED: &str = "commands that panicked";
 
 /// A client's mean pause, in µs.
 const THINK: u64 = 150_000;
 
-/// How much earlier than its time a restore may end: the product's tolerance, and how late a follower hears of a commit.
-const LATE: Duration = Duration::from_secs(3);
+/// How much earlier than its time a restore may end: the product's tolerance, and the precision of its clock.
+const LATE: Duration = Duration::from_millis(1_250);
 
-/// How much later: the error of a time that peers have confirmed over a slow network.
+/// How much later: the precision of the clock, and how long the first replica takes to apply a committed entry.
 const EARLY: Duration = Duration::from_millis(500);
+
+/// The distance between the times that an audit asks for.
+const TIME_STEP: Duration = Duration::from_millis(100);
 
 /// What the replicas have done.
 #[derive(Default)]
@@ -73,7 +78,7 @@ impl Facts {
 }
 
 pub(super) async fn play(run: Arc<Run>, plan: Plan) {
-    for name in [RESTORED, GAPS, REFUSED_TIMES, PANICKED, bucket::FAILED, bucket::DELETED] {
+    for name in [RESTORED, GAPS, RESOLVED_TIMES, REFUSED_TIMES, PANICKED, bucket::FAILED, bucket::DELETED] {
         run.add_named(name, 0);
     }
     run.note(|| format!("{plan:?}"));
@@ -232,30 +237,45 @@ impl Auditor {
     fn check_time(&mut self, archive: &Archive, ranges: &[Range]) -> Result<(), Broken> {
         let range = &ranges[self.rng.index(ranges.len())];
         let length = range.last_time.duration_since(range.first_time).unwrap_or_default();
-        let time = range.first_time.duration_since(UNIX_EPOCH).unwrap_or_default()
-            + Duration::from_micros(self.rng.below(length.as_micros() as u64 + 1));
+        let time = range.first_time + Duration::from_micros(self.rng.below(length.as_micros() as u64 + 1));
 
-        let restored = match self.restore(archive, Moment::Time(UNIX_EPOCH + time)) {
-            Ok(restored) => restored,
-            Err(Error::Backup(why)) if why.contains("at unknown times") || length.is_zero() => {
-                self.run.add_named(REFUSED_TIMES, 1);
-                return Ok(());
+        let reader = Reader::open(archive).map_err(|error| Broken("time", error.to_string()))?;
+        if !length.is_zero() && self.is_resolved(&reader, time)? {
+            let restored = self.restore(archive, Moment::Time(time));
+            self.check_hash(restored.map_err(|error| Broken("time", format!("{time:?}: {error}")))?)?;
+        }
+
+        // A wrong time often affects only a short stretch, which one draw would miss.
+        for range in ranges.iter().filter(|range| range.first_time < range.last_time) {
+            let times = successors(Some(range.first_time), |time| Some(*time + TIME_STEP));
+            for time in times.take_while(|time| *time < range.last_time).chain([range.last_time]) {
+                let is_resolved = self.is_resolved(&reader, time)?;
+                self.run.add_named(if is_resolved { RESOLVED_TIMES } else { REFUSED_TIMES }, 1);
             }
-            Err(error) => return Err(Broken("time", format!("{time:?} of {range}: {error}"))),
+        }
+        Ok(())
+    }
+
+    /// Checks where a restore to `time` ends. Returns `false` if it is refused as uncertain.
+    fn is_resolved(&self, reader: &Reader, time: SystemTime) -> Result<bool, Broken> {
+        let end = reader.index_of(Moment::Time(time));
+        let time = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let end = match end {
+            Ok(end) => end,
+            Err(Error::Backup(why)) if why.contains("at unknown times") => return Ok(false),
+            Err(error) => return Err(Broken("time", format!("{time:?} of {reader}: {error}"))),
         };
 
-        let is_wrong = |(index, (_, applied)): &(&u64, &(u64, Duration))| match **index <= restored.0 {
+        let is_wrong = |(index, (_, applied)): &(&u64, &(u64, Duration))| match **index <= end {
             true => *applied > time + EARLY,
             false => *applied + LATE < time,
         };
         if let Some((index, (_, applied))) = lock(&self.facts).steps.iter().find(is_wrong) {
-            let what = format!(
-                "a restore to {time:?} ends at index {}, but {index} was applied at {applied:?}",
-                restored.0
-            );
+            let what =
+                format!("a restore to {time:?} ends at index {end}, but {index} was applied at {applied:?}");
             return Err(Broken("time", what));
         }
-        self.check_hash(restored)
+        Ok(true)
     }
 
     fn check_hash(&self, (index, hashes): Restored) -> Result<(), Broken> {

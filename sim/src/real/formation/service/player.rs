@@ -109,7 +109,7 @@ impl Player {
         plan.snapshots.automatic = script.has(Setting::FrequentSnapshots);
 
         let tell = |text: &str| self.chronicle.tell(None, timeline::Kind::Setting, text);
-        if let Some(WrongClock { slot, is_fast }) = plan.wrong_clock {
+        if let Some(WrongClock { slot, is_fast, .. }) = plan.wrong_clock {
             tell(&format!(
                 "the wall clock of node {} is a day {}",
                 slot + 1,
