@@ -24,8 +24,6 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The API is compared with that of earlier releases.
-          fetch-depth: 0
           persist-credentials: false
 
       - uses: actions/setup-node@v4

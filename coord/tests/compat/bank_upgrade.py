@@ -1,6 +1,6 @@
 """Upgrades three processes of the `bank` example one at a time under deposits, and rolls one back.
 
-Usage: python3 coord/tests/compat/bank_upgrade.py OLD_BANK NEW_BANK
+Usage: python3 coord/tests/compat/bank_upgrade.py OLD_VERSION OLD_BANK NEW_BANK
 
 Each process deposits 1 at a time into an account of its own, so each reply must be the previous one plus 1.
 After every step, each node must report the acknowledged balance of every process that has ended.
@@ -14,7 +14,7 @@ import tempfile
 import threading
 from pathlib import Path
 
-from harness import TIMEOUT_SECONDS, expect, free_ports, wait_until
+from harness import OLDER_FORMATS, TIMEOUT_SECONDS, expect, free_ports, wait_until
 
 NODES = range(3)
 # The example keeps the defaults. Replicas compare hashes every 10,000 entries.
@@ -186,7 +186,7 @@ def refuse_rollback(cluster: Cluster, old: str, new: str) -> None:
     cluster.check("node 1 refused a late rollback")
 
 
-def upgrade(cluster: Cluster, old: str, new: str) -> None:
+def upgrade(cluster: Cluster, old_version: str, old: str, new: str) -> None:
     for node in NODES:
         cluster.start(node, old)
     cluster.check("before the upgrade")
@@ -203,7 +203,11 @@ def upgrade(cluster: Cluster, old: str, new: str) -> None:
         cluster.check(f"node {node + 1} upgraded again")
     cluster.restart(2, new, kill=False)
     cluster.check("node 3 upgraded after a stop")
-    refuse_rollback(cluster, old, new)
+    if old_version in OLDER_FORMATS:
+        refuse_rollback(cluster, old, new)
+    else:
+        cluster.restart(0, old, kill=False)
+        cluster.check("node 1 rolled back after the upgrade")
     for process in cluster.running.values():
         process.ending.set()
     for process in cluster.running.values():
@@ -215,11 +219,11 @@ def upgrade(cluster: Cluster, old: str, new: str) -> None:
     cluster.check("after a full restart")
 
 
-def main(old: str, new: str) -> None:
+def main(old_version: str, old: str, new: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         cluster = Cluster(Path(folder))
         try:
-            upgrade(cluster, old, new)
+            upgrade(cluster, old_version, old, new)
         except BaseException:
             for process in cluster.started[-len(NODES) :]:
                 lines = process.log.read_text().splitlines()
@@ -232,6 +236,6 @@ def main(old: str, new: str) -> None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 3:
+    if len(sys.argv) != 4:
         sys.exit(__doc__)
-    main(sys.argv[1], sys.argv[2])
+    main(*sys.argv[1:])

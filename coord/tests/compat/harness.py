@@ -20,6 +20,9 @@ ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT_SECONDS = 300
 # Each node has this many consecutive ports. The first is for clients, and the second for peers.
 PORTS = 10
+# The releases whose `quorate` crate has older formats than the working tree's. They cannot return to a cluster once
+# all of its nodes are upgraded. Any other release must be able to.
+OLDER_FORMATS = ("0.1.1", "0.1.2")
 
 os.environ["ETCDCTL_API"] = "3"
 

@@ -1,6 +1,6 @@
 """Upgrades three processes of the `tables` example one at a time under writes, and rolls two back.
 
-Usage: python3 coord/tests/compat/tables_upgrade.py OLD_TABLES NEW_TABLES
+Usage: python3 coord/tests/compat/tables_upgrade.py OLD_VERSION OLD_TABLES NEW_TABLES
 
 After every step, each node must have the last acknowledged value of every key.
 """
@@ -16,7 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from harness import TIMEOUT_SECONDS, expect, free_ports, wait_until
+from harness import OLDER_FORMATS, TIMEOUT_SECONDS, expect, free_ports, wait_until
 
 NODES = range(3)
 KEYS = 200
@@ -120,7 +120,7 @@ class Cluster:
         expect("the tables were fetched", self.log(node).read_text().count("fetching one from a peer"), fetched + 1)
 
 
-def upgrade(cluster: Cluster, old: str, new: str) -> None:
+def upgrade(cluster: Cluster, old_version: str, old: str, new: str) -> None:
     for node in NODES:
         cluster.spawn(node, old)
     for node in NODES:
@@ -145,21 +145,27 @@ def upgrade(cluster: Cluster, old: str, new: str) -> None:
     cluster.restart(2, new)
     cluster.check("node 3 upgraded")
 
-    cluster.kill(0)
-    cluster.spawn(0, old)
-    expect("the old release fails", cluster.running[0].wait(TIMEOUT_SECONDS) != 0, True)
-    expect("its error asks for a newer one", "newer release" in cluster.log(0).read_text(), True)
+    if old_version in OLDER_FORMATS:
+        cluster.kill(0)
+        cluster.spawn(0, old)
+        expect("the old release fails", cluster.running[0].wait(TIMEOUT_SECONDS) != 0, True)
+        expect("its error asks for a newer one", "newer release" in cluster.log(0).read_text(), True)
+        print("node 1 has refused a late rollback", flush=True)
+    else:
+        cluster.restart(0, old)
+        cluster.check("node 1 rolled back after the upgrade")
+
     for node in NODES:
         cluster.restart(node, new)
-    cluster.check("node 1 has refused a late rollback, and all have restarted")
+    cluster.check("all have restarted")
 
 
 def main() -> None:
-    old, new = sys.argv[1:]
+    old_version, old, new = sys.argv[1:]
     with tempfile.TemporaryDirectory(prefix="tables-upgrade-") as folder:
         cluster = Cluster(Path(folder))
         try:
-            upgrade(cluster, old, new)
+            upgrade(cluster, old_version, old, new)
         except BaseException:
             for node in NODES:
                 print(f"--- node {node + 1}", *cluster.log(node).read_text().splitlines()[-20:], sep="\n", file=sys.stderr)

@@ -1,4 +1,4 @@
-//! Released paths of items that other crates now define. `.ci/release-compat` checks the items themselves.
+//! Released paths of items that other crates now define.
 
 use std::any::type_name;
 
