@@ -3,6 +3,9 @@
 //! `../fixtures/generate` wrote them. Everything named `snapshot` is in the store's snapshot, and everything
 //! named `log` is in the entries after it.
 
+mod clusters;
+mod defaults;
+
 use std::{collections::BTreeMap, fs, path::Path, process::Command, time::Duration};
 
 use quorate_coord::{
@@ -29,6 +32,8 @@ const V0_1_0: &str = "2a930b5";
 const V0_1_1: &str = "e683e6d6";
 /// It added size limits and the expiry of streams.
 const V0_1_2: &str = "a63b787e";
+/// It added standbys and archives.
+const V0_1_3: &str = "0562dcce";
 
 const PARTS: [&str; 2] = ["log", "snapshot"];
 const HOUR: Duration = Duration::from_secs(3600);
@@ -74,18 +79,21 @@ async fn the_backup_restores() {
 async fn the_directory_of_a_stopped_one_command_node_opens() {
     check_one_command(V0_1_1, "stopped").await;
     check_one_command(V0_1_2, "stopped").await;
+    check_one_command(V0_1_3, "stopped").await;
 }
 
 #[tokio::test]
 async fn the_directory_of_a_killed_one_command_node_opens() {
     check_one_command(V0_1_1, "killed").await;
     check_one_command(V0_1_2, "killed").await;
+    check_one_command(V0_1_3, "killed").await;
 }
 
 #[tokio::test]
 async fn the_backup_of_a_one_command_node_restores() {
     check_one_command(V0_1_1, "restored").await;
     check_one_command(V0_1_2, "restored").await;
+    check_one_command(V0_1_3, "restored").await;
 }
 
 fn extract(release: &str, dir: &Path) {

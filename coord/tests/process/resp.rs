@@ -15,11 +15,17 @@ use crate::{
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// A connection that sends inline commands, and shows replies on one line.
-struct Client<S = TcpStream>(BufReader<S>);
+pub(crate) struct Client<S = TcpStream>(BufReader<S>);
 
 impl Client {
     fn new(node: &Node) -> Self {
         Self(BufReader::new(connect(node)))
+    }
+
+    pub(crate) fn at(port: u16) -> Self {
+        let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        Self(BufReader::new(stream))
     }
 }
 
@@ -28,12 +34,12 @@ impl<S: Read + Write> Client<S> {
         self.0.get_mut().write_all(input.as_ref()).unwrap();
     }
 
-    fn ask(&mut self, command: &str) -> String {
+    pub(crate) fn ask(&mut self, command: &str) -> String {
         self.send(format!("{command}\r\n"));
         self.reply()
     }
 
-    fn expect(&mut self, command: &str, prefix: &str) {
+    pub(crate) fn expect(&mut self, command: &str, prefix: &str) {
         let reply = self.ask(command);
         assert!(reply.starts_with(prefix), "{command}: {reply}");
     }

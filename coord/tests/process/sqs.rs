@@ -143,10 +143,18 @@ fn call(node: &Node, action: &str, body: &Value) -> Reply {
 
 /// Lists the queues with an access key's id and secret. Returns as [`Reply::error`].
 pub(crate) fn signed_request_error(port: u16, key: &(String, String)) -> String {
+    send_signed(port, key, Request::new("ListQueues", "{}")).error().to_owned()
+}
+
+/// Calls an action with an access key's id and secret, and returns the body of the reply.
+pub(crate) fn signed_call(port: u16, key: &(String, String), action: &str, body: &Value) -> Value {
+    send_signed(port, key, Request::new(action, body)).body
+}
+
+fn send_signed(port: u16, key: &(String, String), request: Request) -> Reply {
     let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.set_read_timeout(Some(LIMIT)).unwrap();
-    let request = Request::new("ListQueues", "{}");
-    request.signed(key, "host;x-amz-date;x-amz-target", SystemTime::now()).send(stream).error().to_owned()
+    request.signed(key, "host;x-amz-date;x-amz-target", SystemTime::now()).send(stream)
 }
 
 /// Sends a message to the queue `q` through gRPC.
