@@ -5,6 +5,8 @@
 
 #[path = "../fixtures/catalog.rs"]
 mod catalog;
+mod clusters;
+mod kinds;
 #[path = "../fixtures/ledger.rs"]
 mod ledger;
 
@@ -27,23 +29,23 @@ use catalog::{Catalog, ITEMS, LIFETIME, ROUNDS};
 // The archives are named after the releases' commits.
 const V0_1_1: &str = "e683e6d6";
 const V0_1_2: &str = "a63b787e";
+const V0_1_3: &str = "0562dcce";
 
 #[tokio::test]
 async fn the_directories_and_backups_of_an_app_open() {
-    for release in [V0_1_1, V0_1_2] {
+    for release in [V0_1_1, V0_1_2, V0_1_3] {
         for name in ["log-stopped", "log-killed", "snapshot-stopped", "snapshot-killed"] {
             check_app(&Fixture::extract(release, name)).await;
         }
     }
-    for name in ["log-backup", "snapshot-backup"] {
-        check_app(&Fixture::extract(V0_1_2, name)).await;
+    for fixture in since_0_1_2(&["log-backup", "snapshot-backup"]) {
+        check_app(&fixture).await;
     }
 }
 
 #[test]
 fn a_service_keeps_its_state_and_pending_timers() {
-    for name in ["service-stopped", "service-killed", "service-backup"] {
-        let fixture = Fixture::extract(V0_1_2, name);
+    for fixture in since_0_1_2(&["service-stopped", "service-killed", "service-backup"]) {
         run(async {
             check_service(&fixture).await;
 
@@ -63,8 +65,7 @@ fn a_service_keeps_its_state_and_pending_timers() {
 
 #[test]
 fn tables_keep_their_rows_and_pending_timers() {
-    for name in ["tables-stopped", "tables-killed", "tables-backup"] {
-        let fixture = Fixture::extract(V0_1_2, name);
+    for fixture in since_0_1_2(&["tables-stopped", "tables-killed", "tables-backup"]) {
         run(async {
             for round in 3..=4 {
                 let node = within(fixture.builder().start_tables::<Catalog>()).await.unwrap();
@@ -189,6 +190,21 @@ fn run(check: impl Future<Output = ()>) {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(check);
 }
 
+fn unpack(archive: &str) -> TempDir {
+    let root = tempfile::tempdir().unwrap();
+    let archive = format!("{}/tests/fixtures/{archive}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    let output = Command::new("tar").args(["-xzof", &archive]).current_dir(&root).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    root
+}
+
+/// Extracts each of `names` from the archive of 0.1.2 and of every later release.
+fn since_0_1_2(names: &'static [&'static str]) -> impl Iterator<Item = Fixture> {
+    [V0_1_2, V0_1_3]
+        .into_iter()
+        .flat_map(move |release| names.iter().map(move |name| Fixture::extract(release, name)))
+}
+
 /// A copy of one directory or backup of an archive.
 struct Fixture {
     root: TempDir,
@@ -198,11 +214,7 @@ struct Fixture {
 impl Fixture {
     fn extract(release: &str, name: &'static str) -> Self {
         println!("opening {name} of {release}");
-        let root = tempfile::tempdir().unwrap();
-        let archive = format!("{}/tests/fixtures/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
-        let output = Command::new("tar").args(["-xzof", &archive]).current_dir(&root).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-        Self { root, name }
+        Self { root: unpack(release), name }
     }
 
     fn path(&self) -> PathBuf {
