@@ -8,7 +8,7 @@ use std::{
     process::Command,
 };
 
-use quorate_coord::client::{Client, Options, Tls};
+use quorate_coord::client::{Client, Options, Tls, Watch};
 
 use crate::{
     common::{Process, quorate, quorate_with, skipped, until},
@@ -149,7 +149,11 @@ async fn other_machines_need_a_login_or_an_explicit_setting() {
     root.put("a", "b").await.unwrap();
 
     // A token from before is no substitute for the check that is now off.
+    let mut watch = root.watch(Watch::key("a")).await.unwrap();
     assert_eq!(cli(REMOTE, "auth disable --user root:p"), "OK\n");
+    assert_eq!(cli(LOCAL, "put a hidden"), "OK\n");
+    assert!(watch.next().await.unwrap().unwrap_err().to_string().contains(REFUSAL));
+    assert!(redis(REMOTE, "AUTH root p").contains(REFUSAL));
     assert!(root.put("a", "c").await.unwrap_err().to_string().contains(REFUSAL));
     check_protocols(REMOTE, false);
 

@@ -4,8 +4,8 @@
 //! everything, even if no such role has been created. While authentication is disabled, callers are not
 //! identified and anyone can change users and roles.
 //!
-//! The *auth revision* increases with every change except a logout and enabling authentication. A node authenticates
-//! the caller against its own state and puts the revision into the command
+//! The *auth revision* increases with every change except enabling authentication. A node authenticates the
+//! caller against its own state and puts the revision into the command
 //! ([`Author`](quorate_coord_api::pb::command::Author)). Permissions are checked when the command is applied
 //! ([`permit`]). If the user has been recreated or its password changed by then, the caller must authenticate
 //! again.
@@ -171,6 +171,7 @@ impl Auth {
     fn log_out(&mut self, name: &str) -> Result<(), AuthError> {
         let user = self.users.get_mut(name.as_bytes()).ok_or(AuthError::UserNotFound)?;
         user.logouts = user.logouts.saturating_add(1);
+        self.count();
         Ok(())
     }
 

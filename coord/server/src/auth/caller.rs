@@ -18,7 +18,7 @@ use tonic::{Request, Status};
 use super::{
     Identity, Trust,
     password::PasswordHasher,
-    token::{InvalidToken, Tokens},
+    token::{InvalidToken, Tokens, is_logged_out},
 };
 use crate::{
     context::{Context, ReadOptions, Recency},
@@ -33,7 +33,7 @@ static TOKEN: [HeaderName; 2] = [HeaderName::from_static("token"), AUTHORIZATION
 const BEARER: &[u8] = b"Bearer ";
 
 /// The text of a refusal in protected mode.
-const PROTECTED_MODE: &str = "quorate: authentication is disabled, so this node serves only clients on its own machine, at a \
+pub(crate) const PROTECTED_MODE: &str = "quorate: authentication is disabled, so this node serves only clients on its own machine, at a \
     loopback address. Start it with QUORATE_ROOT_PASSWORD and log in as root, require client certificates, or let in \
     everyone who reaches the port with --allow-anonymous";
 
@@ -59,6 +59,11 @@ impl Caller {
     /// Returns this caller after it has proved to be `user` at auth revision `revision`.
     pub(crate) fn logged_in(&self, user: String, revision: u64) -> Self {
         Self { token: None, name: None, trust: self.trust, login: Some(Arc::new(Author { user, revision })) }
+    }
+
+    fn token(&self) -> Option<&[u8]> {
+        let token = self.token.as_ref()?.as_bytes();
+        Some(token.strip_prefix(BEARER).unwrap_or(token))
     }
 }
 
@@ -117,6 +122,15 @@ impl Authenticator {
         }
     }
 
+    /// Returns whether a stream that the caller has opened earlier may go on, as far as its permissions allow.
+    pub(crate) fn still_admits(&self, caller: &Caller, machine: &Machine) -> bool {
+        if machine.auth_enabled() {
+            !caller.token().is_some_and(|token| is_logged_out(token, machine))
+        } else {
+            self.admits(caller)
+        }
+    }
+
     /// Resolves the caller against this state. Returns an empty author if authentication is disabled.
     fn author(&self, caller: &Caller, machine: &Machine) -> Result<Author, Refusal> {
         let is_enabled = machine.auth_enabled();
@@ -136,14 +150,11 @@ impl Authenticator {
     /// Verifies the caller's credentials. Returns an empty author if it has none.
     fn identify(&self, caller: &Caller, machine: &Machine) -> Result<Author, InvalidToken> {
         let revision = machine.auth_revision();
-        let user = match (&caller.token, &caller.name, &caller.login) {
+        let user = match (caller.token(), &caller.name, &caller.login) {
             (_, _, Some(login)) if login.revision > revision => return Err(InvalidToken::FutureRevision),
             (_, _, Some(login)) if machine.still_knows(&login.user, login.revision) => login.user.clone(),
             (_, _, Some(_)) => return Err(InvalidToken::Rejected),
-            (Some(token), ..) => {
-                let token = token.as_bytes();
-                self.tokens.open(token.strip_prefix(BEARER).unwrap_or(token), machine, self.cluster)?
-            }
+            (Some(token), ..) => self.tokens.open(token, machine, self.cluster)?,
             (None, Some(name), _) => name.to_string(),
             (None, None, _) => return Ok(Author::default()),
         };

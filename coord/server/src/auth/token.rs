@@ -116,8 +116,7 @@ impl Tokens {
     /// Verifies a token against the state of `cluster`, and returns its user.
     pub(crate) fn open(&self, token: &[u8], machine: &Machine, cluster: u64) -> Result<String, InvalidToken> {
         let signer = |claim: &Claim| {
-            let has_ended = !machine.still_knows(&claim.user, claim.revision)
-                || machine.logouts_of(&claim.user) > claim.max_logouts;
+            let has_ended = !machine.still_knows(&claim.user, claim.revision) || claim.is_logged_out(machine);
             Signer::of(machine, cluster, &claim.user).filter(|_| !has_ended)
         };
         self.open_at(now(), token, signer, machine.auth_revision()).map(|claim| claim.user)
@@ -155,7 +154,18 @@ impl Tokens {
     }
 }
 
+/// Returns whether a logout has ended the token. It does not verify the token.
+pub(crate) fn is_logged_out(token: &[u8], machine: &Machine) -> bool {
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(token).unwrap_or_default();
+    let claim = bytes.split_last_chunk::<MAC>().and_then(|(payload, _mac)| Claim::parse(payload));
+    claim.is_some_and(|claim| claim.is_logged_out(machine))
+}
+
 impl Claim {
+    fn is_logged_out(&self, machine: &Machine) -> bool {
+        machine.logouts_of(&self.user) > self.max_logouts
+    }
+
     fn parse(payload: &[u8]) -> Option<Self> {
         let (revision, rest) = payload.split_first_chunk()?;
         let (issued, rest) = rest.split_first_chunk()?;

@@ -13,7 +13,11 @@ use super::{
     reply::{Protocol, Reply, quoted},
     sentinel::{self, Sentinel},
 };
-use crate::{auth::caller::Caller, context::Context, net::connection::Peer};
+use crate::{
+    auth::caller::{Caller, PROTECTED_MODE},
+    context::Context,
+    net::connection::Peer,
+};
 
 /// The Redis release whose stream commands are served. Clients use it to decide which options to send.
 const REDIS_VERSION: &str = "8.6.0";
@@ -105,6 +109,7 @@ impl Client {
             Ok((machine.auth_enabled(), machine.auth_revision(), machine.password_of(&name).cloned()))
         };
         let (enabled, revision, hash) = context.read(false, read).await.map_err(|status| refusal(&status))?;
+        ensure(enabled || context.authenticator.admits(&self.caller), PROTECTED_MODE)?;
         ensure(enabled, "authentication is not enabled: connect without a password")?;
         if !context.authenticator.passwords.verify(password, hash).await.map_err(|status| refusal(&status))? {
             return Err(wrong());

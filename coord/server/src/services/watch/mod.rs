@@ -62,9 +62,10 @@ pub(crate) struct Watches {
     pub(crate) response_budget: ResponseBudget,
 }
 
-/// Returns a number that rises whenever a permission may have been lost, or 0 while everything is permitted.
+/// Returns a number that rises whenever a caller may have lost access. It is 0 until the first user or role is added.
 const fn permissions_revision(machine: &Machine) -> u64 {
-    if machine.auth_enabled() { machine.auth_revision() } else { 0 }
+    // Enabling authentication is the only change that the auth revision does not count.
+    (machine.auth_revision() - 1).saturating_mul(2) + machine.auth_enabled() as u64
 }
 
 impl Watches {

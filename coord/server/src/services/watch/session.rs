@@ -60,7 +60,7 @@ type Result<T = ()> = std::result::Result<T, Closed>;
 pub(super) struct Session {
     context: Context,
     caller: Caller,
-    /// The caller as of the latest watch. Open watches outlive the token.
+    /// The caller as of the latest watch. Open watches outlive the token's lifetime.
     author: Author,
     /// The revision of permissions at which all open watches were last checked.
     permitted_at: u64,
@@ -293,9 +293,9 @@ impl Session {
         }
         let ranges: Vec<_> = self.watches.values().map(|open| open.keys.clone()).collect();
         let author = self.author.clone();
-        let is_admitted = self.context.authenticator.admits(&self.caller);
+        let (authenticator, caller) = (self.context.authenticator.clone(), self.caller.clone());
         let are_permitted = move |machine: &Machine| {
-            (machine.auth_enabled() || is_admitted)
+            authenticator.still_admits(&caller, machine)
                 && ranges.iter().all(|(key, range_end)| machine.may_read(&author, key, range_end).is_ok())
         };
         if !matches!(self.context.read_local(are_permitted).await, Ok(true)) {
