@@ -1,6 +1,12 @@
 //! A root password, tokens, and what needs no login.
 
-use std::{fs, path::Path, process::Output};
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpStream,
+    path::Path,
+    process::Output,
+};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde_json::Value;
@@ -41,6 +47,36 @@ fn accepts(port: u16, token: &str) -> bool {
     let response = post(port, "/v3/kv/range", &format!("Authorization: {token}"), r#"{"key":"YQ=="}"#);
     assert!(matches!(&response[9..12], "200" | "401"), "{response}");
     &response[9..12] == "200"
+}
+
+/// Starts a watch, and returns its further responses.
+fn watch(port: u16, token: &str) -> impl Iterator<Item = String> + use<> {
+    let body = r#"{"create_request":{"key":"YQ=="}}"#;
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    let head = format!("POST /v3/watch HTTP/1.0\r\nAuthorization: {token}\r\nContent-Length: {}", body.len());
+    write!(stream, "{head}\r\n\r\n{body}").unwrap();
+    let mut lines = BufReader::new(stream).lines().map(Result::unwrap).filter(|line| line.starts_with('{'));
+    assert!(!lines.next().unwrap().contains("canceled"));
+    lines
+}
+
+#[tokio::test]
+async fn a_node_with_a_root_password_reports_its_status_without_a_quorum() {
+    let (temp, all) = (tempfile::tempdir().unwrap(), ports::<2>());
+    let variables = format!("QUORATE_SECRET={} QUORATE_ROOT_PASSWORD=p", secret());
+    let mut nodes = all.map(|port| node(temp.path(), port, &all, &variables, ""));
+    for port in all {
+        ok(run(temp.path(), port, "put a b --user root:p"));
+    }
+    for node in &mut nodes {
+        node.stop().await;
+    }
+
+    nodes[0].restart();
+    until_ok(all[0], "/livez").await;
+    assert!(post(all[0], "/v3/maintenance/status", "Accept: */*", "{}").contains("no leader"));
+    let read = post(all[0], "/v3/kv/range", "Accept: */*", r#"{"key":"YQ==","serializable":true}"#);
+    assert!(!read.starts_with("HTTP/1.1 200 "), "{read}");
 }
 
 #[tokio::test]
@@ -142,10 +178,13 @@ async fn a_logout_ends_only_the_tokens_of_the_console_and_outlasts_a_restart() {
     let (ended, program) = (log_in(port, "p", console), log_in(port, "p", "Accept: */*"));
 
     assert!(post(port, "/ui/api/logout", "Accept: */*", "").starts_with("HTTP/1.1 400 "));
-    assert!(accepts(port, &ended));
+    let watches = [&ended, &program].map(|token| watch(port, token));
     assert!(
         post(port, "/ui/api/logout", &format!("Authorization: {ended}"), "").starts_with("HTTP/1.1 200 ")
     );
+    ok(run(temp.path(), port, "put a b --user root:p"));
+    assert_eq!(watches.map(|mut lines| lines.next().unwrap().contains("events")), [false, true]);
+
     let next = log_in(port, "p", console);
     for _start in 0..2 {
         assert_eq!([&ended, &program, &next].map(|token| accepts(port, token)), [false, true, true]);

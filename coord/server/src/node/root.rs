@@ -27,6 +27,9 @@ const ROOT: &str = "root";
 /// The delay after a failed attempt.
 const RETRY: Duration = Duration::from_millis(500);
 
+/// How long the client ports stay closed while the node has no leader.
+const LEADER_PATIENCE: Duration = Duration::from_secs(10);
+
 /// It has no `Debug`, so that it cannot reach the log.
 pub(super) struct RootPassword(String);
 
@@ -98,6 +101,18 @@ impl RootPassword {
         }
         info!(node = %node.id(), "authentication is enabled: log in as root");
         Ok(())
+    }
+}
+
+/// Returns once the node has waited in vain for a leader.
+///
+/// It then cannot learn whether authentication is enabled, and serves no data. But its status explains the outage.
+pub(super) async fn until_leaderless(node: &Node<Machine>) {
+    loop {
+        sleep(LEADER_PATIENCE).await;
+        if node.leadership().borrow().leader.is_none() {
+            return;
+        }
     }
 }
 

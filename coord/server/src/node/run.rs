@@ -28,7 +28,7 @@ use super::{
     manual::Manual,
     protocols::{self, ReservedProtocols},
     recording::Requests,
-    root::RootPassword,
+    root::{self, RootPassword},
     stop::Stop,
     supervise, systemd, warnings,
 };
@@ -243,6 +243,7 @@ impl Process<'_> {
                 }
                 stopped = member.stopped() => return Ok(Some(stopped)),
                 () = &mut enabling => {}
+                () = root::until_leaderless(node) => {}
                 never = systemd::extend_timeout() => match never {},
             }
         }
