@@ -115,6 +115,20 @@ async fn queue_commands_manage_messages_and_dead_letters() {
     assert_eq!((&info["visibility_seconds"], &info["retention_seconds"]), (&json!(600), &json!(172_800)));
     assert!(ok(cluster, "queue info jobs").contains("to failed after 1 receives"));
     fails(cluster, "queue create jobs --visibility 5", 1, "exists with other settings");
+    for (change, expected) in [
+        ("--max-receives 3", "to failed after 3 receives"),
+        ("--no-dead-letter-queue", "none"),
+        ("--dead-letter-queue failed", "to failed after 3 receives"),
+        ("--max-receives 1", "to failed after 1 receives"),
+    ] {
+        ok(cluster, &format!("queue update jobs {change}"));
+        let info = ok(cluster, "queue info jobs");
+        assert!(
+            info.lines().any(|line| line.starts_with("dead letters") && line.ends_with(expected)),
+            "{info}"
+        );
+    }
+    fails(cluster, "queue create other --max-receives 3", 2, "--dead-letter-queue");
     fails(cluster, "queue create a/b", 1, "a queue name has");
     fails(cluster, "queue send missing x", 1, "does not exist");
     fails(cluster, "queue send jobs x --delay soon", 2, "is not a number of seconds");

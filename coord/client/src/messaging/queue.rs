@@ -206,8 +206,17 @@ impl QueueSettings {
     /// Moves a message to `queue` once it has been received `max_receives` times and not acknowledged, or has
     /// expired. That queue must exist. An empty name turns this off.
     pub fn dead_letters(self, queue: impl Into<String>, max_receives: u32) -> Self {
-        let (dead_letter_queue, max_receives) = (Some(queue.into()), Some(max_receives));
-        Self(pb::QueueSettings { dead_letter_queue, max_receives, ..self.0 })
+        self.dead_letter_queue(queue).max_receives(max_receives)
+    }
+
+    /// Sets only the queue of [`Self::dead_letters`].
+    pub fn dead_letter_queue(self, queue: impl Into<String>) -> Self {
+        Self(pb::QueueSettings { dead_letter_queue: Some(queue.into()), ..self.0 })
+    }
+
+    /// Sets only the count of [`Self::dead_letters`]. The default is 10.
+    pub fn max_receives(self, count: u32) -> Self {
+        Self(pb::QueueSettings { max_receives: Some(count), ..self.0 })
     }
 
     /// Sets whether a FIFO queue deduplicates a message by its body if it has no deduplication id.

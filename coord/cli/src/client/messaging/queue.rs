@@ -43,10 +43,18 @@ pub(crate) struct QueueCommand {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Create a queue, unless it exists with the same settings
+    /// Create a queue, unless it exists and has the settings that you give
+    #[command(mut_arg("max_receives", |arg| arg.requires("dead_letter_queue")))]
     Create(SettingsArgs),
     /// Change the given settings of a queue, and keep the others
-    Update(SettingsArgs),
+    #[command(after_help = "The defaults apply only to a new queue.")]
+    Update {
+        #[command(flatten)]
+        args: SettingsArgs,
+        /// Stop moving messages to a dead-letter queue
+        #[arg(long, conflicts_with = "dead_letter_queue")]
+        no_dead_letter_queue: bool,
+    },
     /// List queues with their message counts
     List {
         /// List only names with this prefix
@@ -115,15 +123,15 @@ struct SettingsArgs {
     /// How long a new message is hidden [default: 0]
     #[arg(long, value_name = "SECONDS", value_parser = duration)]
     delay: Option<Duration>,
-    /// How long a message may wait before it becomes a dead letter or is discarded; 0 is unlimited [default: 0]
+    /// How long a message may wait before it becomes a dead letter or is discarded: 60s to 14d, or 0 for no limit [default: 0]
     #[arg(long, value_name = "SECONDS", value_parser = duration)]
     retention: Option<Duration>,
     /// Existing queue that takes the messages that fail repeatedly or expire
     #[arg(long, value_name = "QUEUE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     dead_letter_queue: Option<String>,
-    /// How often a message is delivered before it becomes a dead letter
-    #[arg(long, value_name = "N", default_value = "10", requires = "dead_letter_queue")]
-    max_receives: u32,
+    /// How often a message is delivered before it becomes a dead letter [default: 10]
+    #[arg(long, value_name = "N")]
+    max_receives: Option<u32>,
     /// Size at which the queue refuses messages [default: only the quota of all queues and streams]
     #[arg(long, value_name = "BYTES", value_parser = crate::values::size::<u64>)]
     max_bytes: Option<u64>,
@@ -182,7 +190,11 @@ impl QueueCommand {
         let (client, json) = (self.common.client()?, self.common.json);
         match self.what {
             Action::Create(args) => client.queue(&args.name).create(args.settings()).await?,
-            Action::Update(args) => client.queue(&args.name).update(args.settings()).await?,
+            Action::Update { args, no_dead_letter_queue } => {
+                let settings = args.settings();
+                let settings = if no_dead_letter_queue { settings.dead_letter_queue("") } else { settings };
+                client.queue(&args.name).update(settings).await?;
+            }
             Action::Ack { name, receipt } => {
                 client.queue(name).acknowledge(quorate_coord_api::support::input::trim(&receipt)).await?;
             }
@@ -227,7 +239,10 @@ impl SettingsArgs {
             settings = settings.retention(period);
         }
         if let Some(queue) = &self.dead_letter_queue {
-            settings = settings.dead_letters(queue, self.max_receives);
+            settings = settings.dead_letter_queue(queue);
+        }
+        if let Some(count) = self.max_receives {
+            settings = settings.max_receives(count);
         }
         if let Some(bytes) = self.max_bytes {
             settings = settings.max_bytes(bytes);
