@@ -31,12 +31,13 @@ pub(super) async fn check_sent_total(root: &Client, part: &str, is_counted: bool
     assert_eq!(result.queues[0].totals.unwrap_or_default().sent, u64::from(is_counted), "{part}");
 }
 
+/// The release stored a policy and a key id, and enforced neither. Reporting them would claim a protection.
 pub(super) fn check_sqs_attributes(dir: &Path, part: &str, sqs_port: u16) {
     let [id, secret] = ["/id", "/secret"].map(|field| printed_field(dir, "root-access-key", field));
     let url = format!("http://127.0.0.1:{sqs_port}/000000000000/{part}-policy");
-    let request = json!({"QueueUrl": url, "AttributeNames": ["Policy", "KmsMasterKeyId"]});
+    let request = json!({"QueueUrl": url, "AttributeNames": ["Policy", "KmsMasterKeyId", "DelaySeconds"]});
 
-    let attributes = json!({"Policy": r#"{"Statement":[]}"#, "KmsMasterKeyId": "alias/dummy"});
+    let attributes = json!({"DelaySeconds": "0"});
     let reply = signed_call(sqs_port, &(id, secret), "GetQueueAttributes", &request);
     assert_eq!(reply, json!({"Attributes": attributes}));
 }
