@@ -16,7 +16,7 @@ existingSecret: ""
 # Lets every pod that reaches the client port read and change all data. By default, clients must log in.
 allowAnonymous: false
 
-# Host names besides those of the Services, for HTTP requests without TLS or a login, such as for /metrics.
+# Host names besides those of the Services, for plaintext HTTP requests, such as for /metrics.
 allowedHosts: []
 
 clientTLS:

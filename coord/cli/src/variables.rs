@@ -1,11 +1,11 @@
-//! Checks the environment variables that a node does not read.
+//! Checks the environment variables that a command does not read.
 //!
 //! Most are harmless, and belong to clients, scripts or Kubernetes. One that was meant to protect the client port
 //! must not leave it open. The peer port needs no such check, because it never opens without credentials.
 
 use std::{collections::BTreeMap, env};
 
-use quorate_coord_server::node::{Settings, values};
+use quorate_coord_server::node::{Settings, settings::Setting, values};
 
 use crate::{Failure, Result};
 
@@ -27,8 +27,8 @@ const CA_WORDS: [&str; 5] = ["CA", "CAFILE", "CACERT", "TRUSTED", "MTLS"];
 /// Words that ask for restrictions which certificates alone do not give.
 const RESTRICTION_WORDS: [&str; 3] = ["CRL", "CIPHER", "CIPHERS"];
 
-/// Words that, beside `ROOT`, ask for authentication.
-const PASSWORD_WORDS: [&str; 3] = ["PASSWORD", "PASSWD", "PASS"];
+/// Words that may ask for authentication.
+const PASSWORD_WORDS: [&str; 5] = ["PASSWORD", "PASSWD", "PASS", "PWD", "PW"];
 
 /// The variables of a command that runs a node.
 pub(crate) struct Known {
@@ -46,11 +46,12 @@ impl Known {
         for (name, value) in variables.iter().filter(|(name, _)| self.is_unknown(name)) {
             let value = values::unquote(value).trim();
             let switch = values::boolean(value).ok();
-            if value.is_empty() || switch == Some(false) {
+            let spelled = name.trim().to_ascii_uppercase().replace('-', "_");
+            let forbids_anonymous = spelled.contains("ANON") && switch == Some(false) && node.allow_anonymous;
+            if value.is_empty() || (switch == Some(false) && !forbids_anonymous) {
                 continue;
             }
 
-            let spelled = name.trim().to_ascii_uppercase().replace('-', "_");
             let distance = |known: &String| strsim::osa_distance(known, &spelled);
             let Some(nearest) = self.security.iter().min_by_key(|known| distance(known)) else { continue };
 
@@ -58,17 +59,15 @@ impl Known {
             let is_misspelled = distance(nearest) <= nearest.len() / 10
                 || spelled.strip_suffix("_FILE") == Some(nearest.as_str());
             let is_ours = self.prefixes.iter().any(|prefix| spelled.starts_with(prefix));
-            if is_misspelled || (is_ours && asks_for_more(&spelled, switch == Some(true), node)) {
+            let is_unmet = forbids_anonymous || asks_for_more(&spelled, switch == Some(true), node);
+            if is_misspelled || (is_ours && is_unmet) {
                 let hint = if is_misspelled {
                     format!("the closest name is {nearest}")
                 } else {
                     "--help lists the settings for TLS, and QUORATE_ROOT_PASSWORD turns on passwords"
                         .to_owned()
                 };
-                return Err(Failure::usage(format!(
-                    "{name} looks like a security setting, but this command does not read it: correct or unset it \
-                     ({hint})"
-                )));
+                return Err(unread(name, &hint));
             }
         }
         Ok(())
@@ -76,12 +75,42 @@ impl Known {
 
     /// Returns whether a variable is neither read nor known to have another purpose.
     pub(crate) fn is_unknown(&self, name: &str) -> bool {
-        // Kubernetes sets such variables for each Service, such as one named `quorate-tls`.
-        let is_service_link = name.split('_').any(|word| word == "PORT") || name.ends_with("SERVICE_HOST");
-        let is_for_clients =
-            CLIENT_NAMES.contains(&name) || CHILD_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-        !is_service_link && !is_for_clients && self.read.iter().all(|known| known != name)
+        !has_other_purpose(name) && self.read.iter().all(|known| known != name)
     }
+}
+
+fn has_other_purpose(name: &str) -> bool {
+    // Kubernetes sets such variables for each Service, such as one named `quorate-tls`.
+    let is_service_link = name.split('_').any(|word| word == "PORT") || name.ends_with("SERVICE_HOST");
+    let is_for_clients =
+        CLIENT_NAMES.contains(&name) || CHILD_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+    is_service_link || is_for_clients
+}
+
+/// Fails if a variable names a CA that a client without TLS would ignore.
+pub(crate) fn check_plaintext_client() -> Result {
+    let is_for_nodes = |name: &str| Setting::ALL.iter().any(|setting| setting.variable() == name);
+    let names_ca =
+        |name: &str| name.starts_with("QUORATE_") && name.split('_').any(|word| CA_WORDS.contains(&word));
+    let is_ignored = |(name, value): &(String, String)| {
+        !value.is_empty() && names_ca(name) && !is_for_nodes(name) && !has_other_purpose(name)
+    };
+    let ignored = environment().into_iter().find(is_ignored);
+    ignored.map_or(Ok(()), |(name, _)| Err(unread(&name, "a client's CA is in QUORATE_CACERT")))
+}
+
+/// Fails if a variable asks a development cluster for TLS, which it does not have.
+pub(crate) fn check_development_cluster() -> Result {
+    let settings = Setting::ALL.iter().map(Setting::variable);
+    let mut for_tls = settings.filter(|name| name.starts_with("QUORATE_CLIENT_TLS_"));
+    let ignored = for_tls.find(|name| env::var_os(name).is_some_and(|value| !value.is_empty()));
+    ignored.map_or(Ok(()), |name| Err(unread(&name, "`quorate serve` has TLS")))
+}
+
+fn unread(name: &str, hint: &str) -> Failure {
+    Failure::usage(format!(
+        "{name} looks like a security setting, but this command does not read it: correct or unset it ({hint})"
+    ))
 }
 
 /// Returns the variables of this process.
@@ -99,7 +128,9 @@ fn asks_for_more(name: &str, is_true: bool, node: &Settings) -> bool {
         return false;
     }
 
-    if has(&["ROOT"]) && has(&PASSWORD_WORDS) {
+    // Another password may be a client's, so it counts only if the node would be open. etcd's clients use `ETCD_`.
+    let would_be_open = node.allow_anonymous && has(&["QUORATE"]);
+    if has(&PASSWORD_WORDS) && (has(&["ROOT"]) || would_be_open) {
         return !node.has_root_password();
     }
 

@@ -146,6 +146,9 @@ def validate(cluster: Kubernetes) -> None:
         ("image.repository=quorate,replicas=0", "at least 1"),
         ("image.repository=quorate,clientTLS.requireCertificates=true", "needs clientTLS.secretName"),
         ("image.repository=q,clientTLS.requireCertificates=true,clientTLS.secretName=s,allowAnonymous=true", "only one"),
+        ("image.repository=quorate,allowAnonymous=no", "/allowAnonymous"),
+        ("image.repository=quorate,clientTls.secretName=s", "clientTls"),
+        ("image.repository=quorate,clientTLS.requireCertificate=true", "requireCertificate"),
     ):
         command = ["helm", "template", str(CHART), f"--set={values}"]
         done = subprocess.run(command, env=cluster.environment, capture_output=True, text=True, check=False)

@@ -206,9 +206,19 @@ async fn a_misspelled_security_variable_stops_the_start() {
         ("QUORATE_ROOT_PASS", serve),
         ("ETCD_ROOT_PASSWORD", "etcd"),
         ("ETCD_TLS_MIN_VERSON", "etcd"),
+        ("QUORATE_ROOT_PWD", "etcd"),
+        ("QUORATE_PASSWORD", "etcd"),
+        ("QUORATE_ALLOW_ANONYMUS", "etcd"),
+        ("ETCD_ALLOW_ANONYMOUS", "etcd"),
     ] {
-        let error = refusal(dir.path(), &format!("{variable}=true {line}")).await;
+        let value = !variable.contains("ANONYM");
+        let error = refusal(dir.path(), &format!("{variable}={value} {line}")).await;
         assert!(error.contains(&format!("{variable} looks like a security setting")), "{error}");
+    }
+    for line in ["QUORATE_CLIENT_TLS_CA=ca dev", "QUORATE_CA_CERT=ca get a --endpoints unix://socket"] {
+        let mut process = Process::start(dir.path(), "refused", line);
+        assert_eq!(process.exit_code().await, Some(2));
+        assert!(process.log().contains("looks like a security setting"), "{line}");
     }
 }
 

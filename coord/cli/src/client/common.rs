@@ -87,6 +87,8 @@ impl Common {
         let mut options = Options::new().in_order().timeout(self.timeout).on_trouble(report_retry);
         if let Some(tls) = self.tls()? {
             options = options.tls(tls);
+        } else {
+            crate::variables::check_plaintext_client()?;
         }
         if let Some(user) = &self.user {
             let (name, password) = match user.split_once(':') {

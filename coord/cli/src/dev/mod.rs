@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_coord_server::node::{Event, values};
+use quorate_coord_server::node::{Event, settings::ROOT_PASSWORD_VARIABLE, values};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{mpsc, watch},
@@ -97,6 +97,7 @@ pub(crate) async fn run(args: Args) -> Result {
     let mut interrupt = on(SignalKind::interrupt())?;
     let mut terminate = on(SignalKind::terminate())?;
     let program = std::env::current_exe().context("can't find the path of this executable")?;
+    crate::variables::check_development_cluster()?;
     super::admin::etcd::refuse_data_dir(&args.data)?;
     let layout = Layout::open(&args.data, args.nodes, args.base_port)?;
 
@@ -335,10 +336,11 @@ impl Cluster {
         let program = std::env::args().next().unwrap_or_else(|| "quorate".to_owned());
         let (what, urls) =
             (if self.layout.fresh { "a new cluster" } else { "the existing cluster" }, urls.join(","));
+        let login = if std::env::var_os(ROOT_PASSWORD_VARIABLE).is_some() { " --user root" } else { "" };
         self.out(format_args!(
             "quorate dev: {what}{}\n\n{}\n{}\n\
-             Try:  {program} put greeting hello --endpoints {urls}\n      \
-             ETCDCTL_API=3 etcdctl --endpoints {urls} get greeting\n\
+             Try:  {program} put greeting hello --endpoints {urls}{login}\n      \
+             ETCDCTL_API=3 etcdctl --endpoints {urls}{login} get greeting\n\
              Ctrl-C stops the nodes. Their logs: {}\n",
             self.cluster.map(|id| format!(", id {id:016x}")).unwrap_or_default(),
             client::table(&rows),

@@ -7,7 +7,7 @@ use quorate_coord_server::node::{
 
 use crate::{Result, variables::Variables};
 
-const SETTINGS: [&str; 2] = ["allow_anonymous", "root_password_file"];
+const SETTINGS: [&str; 3] = ["allow_anonymous", "allowed_hosts", "root_password_file"];
 
 /// Returns the names of the variables.
 pub(super) fn variables() -> impl Iterator<Item = String> {
@@ -24,6 +24,7 @@ pub(super) fn apply(variables: &Variables, node: &mut node::Settings) -> Result 
     });
     let given = sources.settings()?;
 
+    node.allowed_hosts.extend(given.allowed_hosts);
     node.root_password_file = given.root_password_file;
     node.launch.has_root_password_variable = variables.contains_key(ROOT_PASSWORD_VARIABLE);
     // In etcd, a listen URL admits everyone who reaches it.

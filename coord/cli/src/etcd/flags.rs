@@ -144,7 +144,7 @@ pub(super) static TABLE: &[Row] = &[
     security(honoured(&[("tls-min-version", Text), ("cipher-suites", Text)],
         "Restrict TLS 1.2 for clients, which has only ECDHE with AES-GCM or ChaCha20; peers use TLS 1.3")),
     security(honoured(&[("host-whitelist", Text)],
-        "Host names for HTTP requests without TLS or a login, besides the members' own; `*` allows any")),
+        "Host names for plaintext HTTP requests, besides the members' own; `*` allows any")),
     security(honoured(&[("auth-token-ttl", Seconds)], "Seconds until an unused token expires")),
 
     ignored(&[("wal-dir", Text), ("max-wals", Text), ("max-snapshots", Text)],

@@ -127,7 +127,7 @@ settings! {
         root_password_file: Option<PathBuf>, input_file();
         /// While authentication is off, let every machine that reaches a client port read and change all data
         allow_anonymous: bool, switch();
-        /// Further host names for HTTP requests without TLS or a login; * for any
+        /// Further host names for plaintext HTTP requests; * for any
         allowed_hosts: Vec<String>, list("A,B,C", values::hosts);
         /// Serve clients over TLS with this certificate (PEM)
         client_tls_cert: Option<PathBuf>, input_file(), key = "client-tls.cert", needs = &["client_tls_key"];

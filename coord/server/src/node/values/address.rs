@@ -46,7 +46,9 @@ pub fn advertised_urls(text: &str) -> Result<Vec<String>, String> {
 /// Parses host names, of which one may be `*`.
 pub fn hosts(text: &str) -> Result<Vec<String>, String> {
     let host = |item: &str| match without_scheme(item).trim_end_matches('/').parse::<http::uri::Authority>() {
-        Ok(authority) if item == "*" || !item.contains(['*', '@']) => Ok(authority.host().to_owned()),
+        Ok(authority) if item == "*" || !(item.contains(['*', '@']) || item.starts_with('.')) => {
+            Ok(authority.host().to_owned())
+        }
         _ => Err(format!("{item:?} is not a host name; give each name in full, or * for any")),
     };
     input::items(text).map(host).collect()
