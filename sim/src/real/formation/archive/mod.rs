@@ -14,7 +14,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     iter::successors,
     sync::{Arc, Mutex},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, UNIX_EPOCH},
 };
 
 use quorate::{
@@ -235,20 +235,23 @@ impl Auditor {
     }
 
     fn check_time(&mut self, archive: &Archive, ranges: &[Range]) -> Result<(), Broken> {
-        let range = &ranges[self.rng.index(ranges.len())];
-        let length = range.last_time.duration_since(range.first_time).unwrap_or_default();
-        let time = range.first_time + Duration::from_micros(self.rng.below(length.as_micros() as u64 + 1));
+        let times_of = |range: &Range| {
+            [range.first_time, range.last_time]
+                .map(|time| time.duration_since(UNIX_EPOCH).unwrap_or_default())
+        };
+        let [first, last] = times_of(&ranges[self.rng.index(ranges.len())]);
+        let time = first + Duration::from_micros(self.rng.below((last - first).as_micros() as u64 + 1));
 
         let reader = Reader::open(archive).map_err(|error| Broken("time", error.to_string()))?;
-        if !length.is_zero() && self.is_resolved(&reader, time)? {
-            let restored = self.restore(archive, Moment::Time(time));
+        if first < last && self.is_resolved(&reader, time)? {
+            let restored = self.restore(archive, Moment::Time(UNIX_EPOCH + time));
             self.check_hash(restored.map_err(|error| Broken("time", format!("{time:?}: {error}")))?)?;
         }
 
         // A wrong time often affects only a short stretch, which one draw would miss.
-        for range in ranges.iter().filter(|range| range.first_time < range.last_time) {
-            let times = successors(Some(range.first_time), |time| Some(*time + TIME_STEP));
-            for time in times.take_while(|time| *time < range.last_time).chain([range.last_time]) {
+        for [first, last] in ranges.iter().map(times_of).filter(|[first, last]| first < last) {
+            let times = successors(Some(first), |time| Some(*time + TIME_STEP));
+            for time in times.take_while(|time| *time < last).chain([last]) {
                 let is_resolved = self.is_resolved(&reader, time)?;
                 self.run.add_named(if is_resolved { RESOLVED_TIMES } else { REFUSED_TIMES }, 1);
             }
@@ -257,10 +260,8 @@ impl Auditor {
     }
 
     /// Checks where a restore to `time` ends. Returns `false` if it is refused as uncertain.
-    fn is_resolved(&self, reader: &Reader, time: SystemTime) -> Result<bool, Broken> {
-        let end = reader.index_of(Moment::Time(time));
-        let time = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let end = match end {
+    fn is_resolved(&self, reader: &Reader, time: Duration) -> Result<bool, Broken> {
+        let end = match reader.index_of(Moment::Time(UNIX_EPOCH + time)) {
             Ok(end) => end,
             Err(Error::Backup(why)) if why.contains("at unknown times") => return Ok(false),
             Err(error) => return Err(Broken("time", format!("{time:?} of {reader}: {error}"))),
