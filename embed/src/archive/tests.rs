@@ -1,4 +1,4 @@
-//! A restore to a time gives the entries of that time, or is refused. These tests run in virtual time.
+//! What an archive records about times and failed steps, while nodes are slow. These tests run in virtual time.
 
 use std::{
     collections::BTreeMap,
@@ -14,6 +14,7 @@ use bytes::Bytes;
 use quorate_core::{Index, NodeId, Run, Term};
 use quorate_runtime_tokio::{BoxFuture, Host, HostBuilder};
 use quorate_transport_quic::PeerAddress;
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -25,7 +26,7 @@ use crate::{
     env::{Clock, Handler, Network},
     error::Error,
     members::PeerControl,
-    state::Nothing,
+    state::App,
     testing::Cluster,
 };
 
@@ -150,6 +151,18 @@ async fn hearing_of_one_entry_late_does_not_date_the_next() {
 
 // ---- writing ----
 
+#[derive(Clone, Serialize, Deserialize)]
+struct Brittle;
+
+impl App for Brittle {
+    type Command = bool;
+    type Reply = ();
+
+    fn apply(&mut self, panics: bool) {
+        assert!(!panics);
+    }
+}
+
 /// A delay for the node at each position.
 type Delays = Arc<Mutex<[Duration; 3]>>;
 
@@ -208,7 +221,7 @@ impl Clock for SlowWork {
 }
 
 struct Site {
-    cluster: Cluster<Nothing>,
+    cluster: Cluster<Brittle>,
     bucket: Arc<Memory>,
     archive: Archive,
     answer_delays: Delays,
@@ -232,7 +245,7 @@ impl Site {
                 let clock = SlowWork { inner: clock, position, delays: work_delays };
                 hooks.network_and_clock = Some((Arc::new(network), Arc::new(clock)));
             });
-            builder.start(Nothing)
+            builder.start(Brittle)
         });
 
         let site =
@@ -249,11 +262,11 @@ impl Site {
     /// Commits an entry, and waits until the archive goes on well after it. Returns its index and time.
     async fn write(&self) -> (u64, SystemTime) {
         let node = self.cluster.node(self.cluster.leader().await);
-        node.propose(()).await.unwrap();
+        node.propose(false).await.unwrap();
         let written = (node.raft().progress().borrow().last.0, self.now());
 
         sleep(10 * SECOND).await;
-        node.propose(()).await.unwrap();
+        node.propose(false).await.unwrap();
         sleep(10 * SECOND).await;
         written
     }
@@ -302,7 +315,7 @@ async fn a_follower_that_lags_does_not_date_a_commit_by_when_it_hears_of_it() {
     site.bucket.is_full.store(true, Relaxed);
 
     site.work_delays.lock().unwrap()[follower] = 3 * SECOND;
-    site.cluster.node(leader).propose(()).await.unwrap();
+    site.cluster.node(leader).propose(false).await.unwrap();
     let time = site.now();
     sleep(SECOND).await;
     site.work_delays.lock().unwrap()[follower] = Duration::ZERO;
@@ -337,4 +350,22 @@ async fn a_time_at_which_the_cluster_was_idle_or_down_can_be_restored() {
     site.cluster.restart([follower]).await.unwrap();
     site.write().await;
     assert_eq!(site.includes(during_outage, last), Some(true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_step_that_fails_after_a_rebuild_is_listed_in_its_segment() {
+    let site = Site::start().await;
+    let leader = site.cluster.leader().await;
+    let node = site.cluster.node(leader);
+
+    // The next upload is due at once, and comes before the rebuild that the first panic causes has ended.
+    site.write().await;
+    site.work_delays.lock().unwrap()[leader] = SECOND / 5;
+    let (first, second) = tokio::join!(node.propose(true), node.propose(true));
+    assert!(first.is_err() && second.is_err());
+    site.write().await;
+
+    let reader = Reader::open(&site.archive).unwrap();
+    let segments = reader.segments_after(reader.first_index().unwrap(), None);
+    assert_eq!(segments.flat_map(|segment| segment.unwrap().failed).count(), 2);
 }

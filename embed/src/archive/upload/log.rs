@@ -186,9 +186,18 @@ impl Uploader {
     async fn upload(&self, mut segment: Segment, host: &dyn Host) -> bool {
         let first = segment.runs.first().map_or(0, |run| run.first().0);
         let last = segment.runs.last().map_or(0, |run| run.last().0);
+
+        // The archive may end before a verdict, and a restore then applies each step that is not listed.
+        segment.failed = loop {
+            match host.failed_steps(first, last) {
+                Some(failed) => break failed,
+                None if self.term_as_leader().is_none() => return false,
+                None => sleep(POLL).await,
+            }
+        };
+
         let now = self.now().await;
         segment.marks = self.times.marks(first, last, now);
-        segment.failed = host.failed_steps(first, last);
 
         let time = segment.marks.last().map_or(0, |mark| mark.time);
         let segment_name = SegmentName { first, last, time, key: self.objects.key() };

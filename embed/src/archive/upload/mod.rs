@@ -74,9 +74,10 @@ pub(crate) trait Host: Sync {
         0
     }
 
-    /// Returns the steps of the entries `first..=last` that have had no effect on this node.
-    fn failed_steps(&self, _first: u64, _last: u64) -> Vec<Step> {
-        Vec::new()
+    /// Returns the steps of the entries `first..=last` that have had no effect on this node, or `None` if it has yet to
+    /// run some of them.
+    fn failed_steps(&self, _first: u64, _last: u64) -> Option<Vec<Step>> {
+        Some(Vec::new())
     }
 
     /// Returns the free space of the state's disk, if a full backup in progress can use it up.

@@ -22,8 +22,12 @@ impl Host for NodeHost<'_> {
         obsolete.max(self.adopted_at)
     }
 
-    fn failed_steps(&self, first: u64, last: u64) -> Vec<Step> {
-        self.node.monitor.failures.recent(first, last)
+    fn failed_steps(&self, first: u64, last: u64) -> Option<Vec<Step>> {
+        // A replica that waits for a rebuild or a peer's state counts entries as applied without running their steps.
+        let monitor = &self.node.monitor;
+        let is_broken = monitor.standing().broken_at.is_some_and(|index| index <= last);
+        let has_run_all = !is_broken && !monitor.is_withdrawn.get();
+        has_run_all.then(|| monitor.failures.recent(first, last))
     }
 
     fn space(&self) -> Option<Space> {
