@@ -113,7 +113,9 @@ async fn the_nodes_start_together(fixture: &Fixture) {
         }
         add_key(&roots[2], &mut load).await;
         possible = vec![load];
-        cluster.nodes.iter_mut().for_each(|node| node.kill());
+        for node in &mut cluster.nodes {
+            node.kill();
+        }
     }
 }
 
