@@ -52,11 +52,10 @@ pub(super) async fn check_idempotent_appends(root: &Client, dir: &Path, part: &s
     let entries = root.stream(&*name).range(.., 1000).await.unwrap();
     assert_eq!(Vec::from_iter(entries.into_iter().map(|it| (it.id.to_string(), it.fields))), expected);
 
-    // The keys have expired by the calendar, so they can only be counted. An append would delete them.
+    // The keys have expired by the calendar, so the leader deletes them, and only the totals remain.
     let mut redis = resp::Client::at(resp_port);
     redis.expect("AUTH root root-password", "+OK");
     let info = redis.ask(&format!("XINFO STREAM {name}"));
-    let counts = "idmp-duration :100 idmp-maxsize :100 pids-tracked :1 iids-tracked :100 iids-added :102 \
-                  iids-duplicates :1 ";
-    assert!(info.contains(counts), "{info}");
+    assert!(info.contains("idmp-duration :100 idmp-maxsize :100 "), "{info}");
+    assert!(info.contains("iids-added :102 iids-duplicates :1 "), "{info}");
 }
