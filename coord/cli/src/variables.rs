@@ -27,7 +27,7 @@ const CA_WORDS: [&str; 5] = ["CA", "CAFILE", "CACERT", "TRUSTED", "MTLS"];
 /// Words that ask for restrictions which certificates alone do not give.
 const RESTRICTION_WORDS: [&str; 3] = ["CRL", "CIPHER", "CIPHERS"];
 
-/// Words that may ask for authentication.
+/// Words that, beside `ROOT`, ask for authentication.
 const PASSWORD_WORDS: [&str; 5] = ["PASSWORD", "PASSWD", "PASS", "PWD", "PW"];
 
 /// The variables of a command that runs a node.
@@ -73,8 +73,16 @@ impl Known {
         Ok(())
     }
 
+    /// Returns a notice about our variables among `names` that have no effect.
+    pub(crate) fn notice<'a>(&self, names: impl IntoIterator<Item = &'a String>) -> Option<String> {
+        let is_unread = |name: &&str| name.starts_with("QUORATE_") && self.is_unknown(name);
+        let unread: Vec<&str> = names.into_iter().map(String::as_str).filter(is_unread).collect();
+        (!unread.is_empty())
+            .then(|| format!("no setting has these variables, so they are ignored: {}", unread.join(", ")))
+    }
+
     /// Returns whether a variable is neither read nor known to have another purpose.
-    pub(crate) fn is_unknown(&self, name: &str) -> bool {
+    fn is_unknown(&self, name: &str) -> bool {
         !has_other_purpose(name) && self.read.iter().all(|known| known != name)
     }
 }
@@ -128,9 +136,7 @@ fn asks_for_more(name: &str, is_true: bool, node: &Settings) -> bool {
         return false;
     }
 
-    // Another password may be a client's, so it counts only if the node would be open. etcd's clients use `ETCD_`.
-    let would_be_open = node.allow_anonymous && has(&["QUORATE"]);
-    if has(&PASSWORD_WORDS) && (has(&["ROOT"]) || would_be_open) {
+    if has(&["ROOT"]) && has(&PASSWORD_WORDS) {
         return !node.has_root_password();
     }
 

@@ -117,7 +117,7 @@ async fn queue_commands_manage_messages_and_dead_letters() {
     fails(cluster, "queue create jobs --visibility 5", 1, "exists with other settings");
     for (change, expected) in [
         ("--max-receives 3", "to failed after 3 receives"),
-        ("--no-dead-letter-queue", "none"),
+        ("--no-dead-letter-queue", " -"),
         ("--dead-letter-queue failed", "to failed after 3 receives"),
         ("--max-receives 1", "to failed after 1 receives"),
     ] {

@@ -207,7 +207,6 @@ async fn a_misspelled_security_variable_stops_the_start() {
         ("ETCD_ROOT_PASSWORD", "etcd"),
         ("ETCD_TLS_MIN_VERSON", "etcd"),
         ("QUORATE_ROOT_PWD", "etcd"),
-        ("QUORATE_PASSWORD", "etcd"),
         ("QUORATE_ALLOW_ANONYMUS", "etcd"),
         ("ETCD_ALLOW_ANONYMOUS", "etcd"),
     ] {
@@ -215,7 +214,7 @@ async fn a_misspelled_security_variable_stops_the_start() {
         let error = refusal(dir.path(), &format!("{variable}={value} {line}")).await;
         assert!(error.contains(&format!("{variable} looks like a security setting")), "{error}");
     }
-    for line in ["QUORATE_CLIENT_TLS_CA=ca dev", "QUORATE_CA_CERT=ca get a --endpoints unix://socket"] {
+    for line in ["QUORATE_CLIENT_TLS_CA=ca dev", "QUORATE_CA_CERT=ca get a --endpoints 127.0.0.1:1"] {
         let mut process = Process::start(dir.path(), "refused", line);
         assert_eq!(process.exit_code().await, Some(2));
         assert!(process.log().contains("looks like a security setting"), "{line}");
@@ -231,7 +230,9 @@ async fn unrelated_variables_do_not_stop_the_start() {
                      QUORATE_CERT=a QUORATE_KEY=a QUORATE_USER=a QUORATE_FENCING_KEY=a QUORATE_API_KEY=a \
                      QUORATE_AUTH_PASSWORD=a QUORATE_VERSION=1 QUORATE_TLS=off ETCDCTL_CERT=a SSL_CERT_FILE=a";
     for line in ["serve --data d", "etcd"] {
-        start(dir, port, &format!("{unrelated} {line}")).await.stop().await;
+        let mut node = start(dir, port, &format!("{unrelated} {line}")).await;
+        assert!(node.log().contains("ignored: QUORATE_API_KEY, QUORATE_AUTH_PASSWORD"), "{line}");
+        node.stop().await;
     }
 
     // A script's own variable is harmless once the node has TLS.

@@ -19,7 +19,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_coord_server::node::{self, Extras, values};
+use quorate::archive::KEY_VARIABLE;
+use quorate_coord_server::node::{self, Extras, settings::SECRET_VARIABLE, values};
 
 use self::{flags::Flag, settings::Settings};
 use super::{
@@ -72,7 +73,11 @@ fn variables() -> Result<Variables> {
 fn known_variables() -> Known {
     Known {
         prefixes: &["ETCD_", "QUORATE_"],
-        read: Flag::all().map(Flag::variable).chain(access::variables()).collect(),
+        read: Flag::all()
+            .map(Flag::variable)
+            .chain(access::variables())
+            .chain([SECRET_VARIABLE, KEY_VARIABLE].map(String::from))
+            .collect(),
         security: Flag::all()
             .filter(|flag| flag.row.security)
             .map(Flag::variable)
@@ -105,9 +110,12 @@ fn translate(command_line: Settings, variables: &Variables) -> Result<Plan> {
     backups(&settings, &mut node)?;
     archive(&settings, &mut extras)?;
     logging(&settings, &mut node)?;
-    node.launch.notices = settings.notices;
     node.validate()?;
-    known_variables().check(variables, &node)?;
+
+    let known = known_variables();
+    known.check(variables, &node)?;
+    node.launch.notices = settings.notices;
+    node.launch.notices.extend(known.notice(variables.keys()));
     Ok(Plan { settings: node, extras })
 }
 

@@ -143,9 +143,7 @@ fn unread_variables(names: &[String], is_manual: bool, has_archive: bool) -> Vec
     let etcd = list(&|name| name.starts_with("ETCD_")).map(|names| {
         format!("`quorate serve` ignores etcd's variables: {names}; run `quorate etcd` to apply them")
     });
-    let known = known_variables();
-    let unknown = list(&|name| name.starts_with("QUORATE_") && known.is_unknown(name))
-        .map(|names| format!("no setting has these variables, so they are ignored: {names}"));
+    let unknown = known_variables().notice(names);
     let secret = list(&|name| is_manual && name == SECRET_VARIABLE);
     let secret = secret.map(|name| format!("{name} is ignored: with an id, peers use certificates"));
     let key = list(&|name| !has_archive && name == KEY_VARIABLE);
