@@ -18,7 +18,7 @@ use std::{
 };
 
 use quorate::{
-    Builder, Error, Replicate, Typed,
+    Builder, Error, Node, Replicate, Typed,
     archive::{Archive, Range, Reader},
     history::{History, Moment, Replay},
     simulation::{Cause, Effect, Observer},
@@ -54,7 +54,7 @@ const THINK: u64 = 150_000;
 /// How much earlier than its time a restore may end: the product's tolerance, and the precision of its clock.
 const LATE: Duration = Duration::from_millis(1_250);
 
-/// How much later: the precision of the clock, and how long the first replica takes to apply a committed entry.
+/// How much later: the precision of the clock, and how late a commit is seen while its leader is still starting.
 const EARLY: Duration = Duration::from_millis(500);
 
 /// The distance between the times that an audit asks for.
@@ -65,11 +65,21 @@ const TIME_STEP: Duration = Duration::from_millis(100);
 struct Facts {
     /// For each entry with a step: the hash after it, and when the first replica got there.
     steps: BTreeMap<u64, (u64, Duration)>,
+    /// When each commit index was first seen on a node that has started.
+    commits: BTreeMap<u64, Duration>,
     /// The index and position of each timer that has begun and not ended, because it has panicked.
     dropped_timers: BTreeSet<(u64, usize)>,
 }
 
 impl Facts {
+    /// Returns each entry with a step, and when it was committed. All replicas may run the step much later, as after a panic.
+    fn commit_times(&self) -> impl Iterator<Item = (u64, Duration)> {
+        self.steps.iter().map(|(index, (_, applied))| {
+            let seen = self.commits.range(index..).next().map_or(*applied, |(_, time)| *time);
+            (*index, seen.min(*applied))
+        })
+    }
+
     /// Returns the cluster's hash at `index`, if a step has shown it. Dropping a timer changes it unseen.
     fn hash_at(&self, index: u64) -> Option<u64> {
         let (last, (hash, _)) = self.steps.range(..=index).next_back()?;
@@ -125,11 +135,15 @@ pub(super) async fn play(run: Arc<Run>, plan: Plan) {
 
 async fn start(builder: Builder, has_tables: bool, recorder: Arc<Recorder>) -> Result<AnyNode, Error> {
     if has_tables {
-        let builder = builder.hooks(|hooks| hooks.observe::<Tables<OnTables<true>>>(recorder));
-        builder.start_tables::<OnTables<true>>().await.map(AnyNode::new)
+        let builder = builder.hooks(|hooks| hooks.observe::<Tables<OnTables<true>>>(recorder.clone()));
+        builder.start_tables::<OnTables<true>>().await.inspect(|node| recorder.watch(node)).map(AnyNode::new)
     } else {
-        let builder = builder.hooks(|hooks| hooks.observe::<InMemory<true>>(recorder));
-        builder.start(InMemory::<true>::default()).await.map(AnyNode::new)
+        let builder = builder.hooks(|hooks| hooks.observe::<InMemory<true>>(recorder.clone()));
+        builder
+            .start(InMemory::<true>::default())
+            .await
+            .inspect(|node| recorder.watch(node))
+            .map(AnyNode::new)
     }
 }
 
@@ -157,6 +171,24 @@ struct Recorder {
     facts: Arc<Mutex<Facts>>,
     /// The index and position of the step that runs.
     current: Mutex<(u64, usize)>,
+}
+
+impl Recorder {
+    /// Records the commits of `node` until it stops.
+    fn watch<S: Replicate>(&self, node: &Node<S>) {
+        let mut progress = node.raft().progress();
+        let (run, facts) = (self.run.clone(), self.facts.clone());
+
+        self.run.spawn(async move {
+            while progress.changed().await.is_ok() {
+                let commit = progress.borrow().commit.0;
+                let commits = &mut lock(&facts).commits;
+                if commits.last_key_value().is_none_or(|(last, _)| *last < commit) {
+                    commits.insert(commit, true_time(&run));
+                }
+            }
+        });
+    }
 }
 
 impl<S: Replicate> Observer<S> for Recorder {
@@ -267,13 +299,14 @@ impl Auditor {
             Err(error) => return Err(Broken("time", format!("{time:?} of {reader}: {error}"))),
         };
 
-        let is_wrong = |(index, (_, applied)): &(&u64, &(u64, Duration))| match **index <= end {
-            true => *applied > time + EARLY,
-            false => *applied + LATE < time,
+        let is_wrong = |&(index, committed): &(u64, Duration)| match index <= end {
+            true => committed > time + EARLY,
+            false => committed + LATE < time,
         };
-        if let Some((index, (_, applied))) = lock(&self.facts).steps.iter().find(is_wrong) {
-            let what =
-                format!("a restore to {time:?} ends at index {end}, but {index} was applied at {applied:?}");
+        if let Some((index, committed)) = lock(&self.facts).commit_times().find(is_wrong) {
+            let what = format!(
+                "a restore to {time:?} ends at index {end}, but {index} was committed at {committed:?}"
+            );
             return Err(Broken("time", what));
         }
         Ok(true)
