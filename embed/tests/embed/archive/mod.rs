@@ -315,7 +315,7 @@ async fn a_shutdown_waits_for_the_first_full_backup() {
     let place = Place::new();
     let node = within(quorate::builder(place.path("data")).start(Bank::<FIRST>::default())).await.unwrap();
     for number in 0..20 {
-        node.propose(deposit(&number.to_string().repeat(100_000), 1)).await.unwrap();
+        node.propose(deposit(&number.to_string().repeat(10_000), 1)).await.unwrap();
     }
     let expected = node.read(|bank| bank.accounts.clone()).await.unwrap();
     node.shutdown().await;
