@@ -185,8 +185,9 @@ impl Reader {
         // The archive cannot tell whether anything happened after its last segment.
         let reaches = |chain: &&Chain| chain.segments.iter().any(|segment| segment.time >= time);
         let mut chains = self.chains.iter().filter(|chain| chain.backup.time <= time).filter(reaches);
-        let chain =
-            chains.next().ok_or_else(|| self.uncovered(&format!("{} cannot be restored", show(time))))?;
+        let chain = chains
+            .next_back()
+            .ok_or_else(|| self.uncovered(&format!("{} cannot be restored", show(time))))?;
 
         // If no segment is later than `time`, one ends exactly then.
         let first_later = chain.segments.iter().position(|segment| segment.time > time);
@@ -194,10 +195,12 @@ impl Reader {
         let (earlier, later) = chain.segments.split_at(position.unwrap_or_default());
 
         let is_repeated = later.iter().any(|segment| segment.has_time() && segment.time + CLOCK_SKEW < time);
-        let is_in_another_chain = chains.next().is_some();
+
+        // A chain's times are upper bounds, so it may seem to end a little after the next has begun.
+        let is_in_another_chain = chains.any(|earlier| earlier.last_time() > chain.backup.time + CLOCK_SKEW);
         if is_repeated || is_in_another_chain {
             return Err(Error::Backup(format!(
-                "{} is ambiguous, because the cluster's clocks were set back. Choose an index instead",
+                "{} is ambiguous, because later entries have earlier times, as when clocks are set back. Choose an index instead",
                 show(time)
             )));
         }

@@ -100,17 +100,15 @@ fn index_at(archive: &Archive, time: SystemTime) -> Option<u64> {
 
 // ---- reading ----
 
-/// Returns an archive with a full backup of index 1 at 100 s. Each later entry has a mark: the earliest and the latest
-/// second of its commit.
-async fn archive_of(segments: &[&[(u64, u64)]]) -> Archive {
-    let archive = Archive::on(Arc::new(Memory::default()), Arc::new(Plaintext));
+/// Adds a full backup of `index` at `second`. Each later entry has a mark: the earliest and the latest second of its commit.
+async fn add_chain(archive: &Archive, index: u64, second: u64, segments: &[&[(u64, u64)]]) {
     let put = async |name, pieces| {
         let object = archive.objects.seal(1, name, pieces).await.unwrap();
         archive.objects.put(1, name, object).await.unwrap();
     };
-    put(Name::Manifest(BackupId { index: 1, time: 100_000_000, node: 1, key: 1 }, 0), Vec::new()).await;
+    put(Name::Manifest(BackupId { index, time: second * 1_000_000, node: 1, key: 1 }, 0), Vec::new()).await;
 
-    let mut first = 2;
+    let mut first = index + 1;
     for bounds in segments {
         let mark = |(last, &(earliest, latest)): (u64, &(u64, u64))| Mark {
             last,
@@ -125,6 +123,12 @@ async fn archive_of(segments: &[&[(u64, u64)]]) -> Archive {
         put(Name::Segment(SegmentName { first, last, time, key: 1 }), segment.encode()).await;
         first = last + 1;
     }
+}
+
+/// Returns an archive whose chain begins with index 1 at 100 s.
+async fn archive_of(segments: &[&[(u64, u64)]]) -> Archive {
+    let archive = Archive::on(Arc::new(Memory::default()), Arc::new(Plaintext));
+    add_chain(&archive, 1, 100, segments).await;
     archive
 }
 
@@ -146,6 +150,17 @@ async fn hearing_of_one_entry_late_does_not_date_the_next() {
     ] {
         let archive = archive_of(segments).await;
         assert_eq!(index_at(&archive, system_time(second * 1_000_000)), expected, "{second} in {segments:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_range_that_is_dated_late_does_not_hide_the_next() {
+    for (end_of_first, expected) in [(112, Some(10)), (200, None)] {
+        let archive = archive_of(&[&[(105, end_of_first)]]).await;
+        add_chain(&archive, 10, 110, &[&[(113, 113)]]).await;
+
+        let found = Reader::open(&archive).unwrap().index_of(Moment::Time(system_time(111_000_000)));
+        assert_eq!(found.ok(), expected);
     }
 }
 
