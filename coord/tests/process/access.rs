@@ -117,7 +117,7 @@ async fn a_password_file_is_read_as_editors_save_it_or_refused() {
     let (temp, [port]) = (tempfile::tempdir().unwrap(), ports());
     let dir = temp.path();
     let utf16 = "\u{feff}sésame\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
-    for (data, bytes) in [("bom", "\u{feff}sésame\r\n\r\n".into()), ("utf16", utf16)] {
+    for (data, bytes) in [("bom", "\u{feff}sésame \r\n\t\r\n".into()), ("utf16", utf16)] {
         fs::write::<_, Vec<u8>>(dir.join("password"), bytes).unwrap();
         let mut node = start(dir, data, port, "", "--root-password-file password");
         ok(run(dir, port, "user get root --user root:sésame"));

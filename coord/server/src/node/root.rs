@@ -39,7 +39,8 @@ impl RootPassword {
         let password = match &settings.root_password_file {
             Some(file) => {
                 let place = format!("--root-password-file {}", file.display());
-                Self::parse(&text_file::read(file).context(&place)?).context(&place)?
+                // Editors add blank lines and spaces that nobody sees.
+                Self::parse(text_file::read(file).context(&place)?.trim()).context(&place)?
             }
             None if settings.launch.has_root_password_variable => {
                 // The error of `env::var` would quote the value.
@@ -52,9 +53,8 @@ impl RootPassword {
         Ok(Some(password))
     }
 
-    /// Spaces are significant, as in a login. Line endings are not.
     fn parse(text: &str) -> Result<Self, &'static str> {
-        match text.trim_matches(['\r', '\n']) {
+        match text {
             password if password.trim().is_empty() => Err("it is empty: give it a password"),
             password if password.contains(['\r', '\n']) => {
                 Err("it has several lines: give only the password")
