@@ -210,8 +210,7 @@ impl Reader {
 
     /// Finds `time` in the marks of the segment `name`. Its chain has a full backup at `start`, and the `earlier` segments.
     fn index_within(&self, name: SegmentName, earlier: &[SegmentName], start: u64, time: u64) -> Result<u64> {
-        let contents = self.client.fetch(Name::Segment(name)).wait()??;
-        let segment = self.client.decode_segment(name, contents, 0)?;
+        let segment = self.read_segment(name)?;
 
         // The last entry that is known to have been committed by `time`.
         let last_timed = earlier.iter().rfind(|segment| segment.has_time());
@@ -235,15 +234,28 @@ impl Reader {
             index = mark.last;
         }
 
-        let is_within_tolerance = earliest + TOLERANCE >= time;
-        if is_within_tolerance {
+        let is_within_tolerance = |earliest: u64| earliest + TOLERANCE >= time;
+        if is_within_tolerance(earliest) {
             return Ok(index);
+        }
+
+        // Entries are committed in order, so the lower bounds of the previous segment hold too.
+        if let Some(previous) = last_timed {
+            let marks = self.read_segment(*previous)?.marks;
+            if marks.iter().any(|mark| is_within_tolerance(mark.time.saturating_sub(mark.uncertainty))) {
+                return Ok(index);
+            }
         }
         Err(Error::Backup(format!(
             "{} cannot be restored, because the entries after index {index} were committed at unknown times, perhaps \
              before then. Choose an index, such as {index} for the state before them, or another time",
             show(time),
         )))
+    }
+
+    fn read_segment(&self, name: SegmentName) -> Result<Segment> {
+        let contents = self.client.fetch(Name::Segment(name)).wait()??;
+        self.client.decode_segment(name, contents, 0)
     }
 
     /// Returns the error for a moment that is not covered, with what is.

@@ -145,6 +145,8 @@ async fn hearing_of_one_entry_late_does_not_date_the_next() {
         // A lower bound holds for all later entries.
         (&[&[(110, 110), (0, 120)]], 111, Some(2)),
         (&[&[(110, 110), (0, 120)]], 112, None),
+        (&[&[(110, 110)], &[(0, 120)]], 111, Some(2)),
+        (&[&[(110, 110)], &[(0, 120)]], 112, None),
         (&[&[(0, 110)], &[(119, 120)]], 115, Some(2)),
         (&[&[(110, 110)]], 110, Some(2)),
     ] {
