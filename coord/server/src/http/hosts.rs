@@ -2,7 +2,7 @@
 //!
 //! A web page can make its own name resolve to this node's address (DNS rebinding). The browser then treats the node as
 //! part of the page's origin. Without TLS or authentication, only the `Host` header shows that. A page controls
-//! most other headers, so every request is checked, whoever seems to send it.
+//! most other headers, so the check applies to every request.
 
 use std::{net::IpAddr, sync::Arc};
 
