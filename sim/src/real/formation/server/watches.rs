@@ -125,7 +125,7 @@ impl Stream<'_> {
         let mut client = WatchClient::new(connection.channel.clone());
         let mut responses = users.done.unless(client.watch(request)).await?.ok()?.into_inner();
 
-        // The last revision of the run, and when it was known.
+        // The last revision of the run, and since when the stream has waited for it.
         let mut goal = None;
         loop {
             if users.done.is_set() {
@@ -154,6 +154,10 @@ impl Stream<'_> {
                 continue;
             };
             let response = response.ok()??;
+            // A narrow link takes long for a backlog, which is not the server's delay.
+            if let Some((_, since)) = goal.as_mut().filter(|_| !response.events.is_empty()) {
+                *since = users.run.now();
+            }
             self.check_order(&response);
             self.take(&response, rng)?;
         }
