@@ -21,7 +21,7 @@ use std::{io, ops::Deref, time::Duration};
 
 use quorate::cluster::{Member, restarting};
 pub use quorate::{Builder, Error, Stopped, builder};
-use quorate_coord_server::{self as server, Cluster, Limits, Listener, QUOTA_BYTES, Serving};
+use quorate_coord_server::{self as server, Cluster, Listener, QUOTA_BYTES};
 use tokio::{
     io::duplex,
     sync::{mpsc, oneshot},
@@ -78,11 +78,11 @@ pub async fn start(builder: Builder) -> Result<Embedded, Error> {
     let cluster = Cluster { id: member.cluster_id(), members: Vec::new(), quota_bytes: QUOTA_BYTES };
     let (node, (stop_serving, stop)) = (member.raft().clone(), oneshot::channel());
     let server = tokio::spawn(async move {
-        let (listeners, limits) = (vec![Listener::InProcess(connections)], Limits::default());
+        let options = server::Options::new(vec![Listener::InProcess(connections)]);
         let stop = async {
             let _dropped = stop.await;
         };
-        let served = server::serve_on(node, cluster, listeners, None, limits, Serving::default(), stop);
+        let served = server::serve(node, cluster, options, stop);
         if let Err(error) = served.await {
             tracing::error!(%error, "cannot serve the in-process client");
         }

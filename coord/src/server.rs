@@ -2,7 +2,7 @@
 //!
 //! Any node serves the gRPC API in `proto/etcdserverpb/rpc.proto`. The same port serves etcd's HTTP/JSON
 //! gateway (`/v3/kv/range` and so on) and the pages `/version`, `/health`, `/livez`, `/readyz` and
-//! `/metrics`, over HTTP/1.1 and HTTP/2. Pass [`Tls`] to [`serve_with`] to serve all of it over TLS. Until
+//! `/metrics`, over HTTP/1.1 and HTTP/2. Give a [`Listener`] of the [`Options`] a [`Tls`] to serve all of it over TLS. Until
 //! authentication is enabled, only clients on the same machine or with a certificate are served, unless
 //! [`Options::allow_anonymous`] is set.
 //!
@@ -38,6 +38,6 @@
 
 #[doc(inline)]
 pub use quorate_coord_server::{
-    Cluster, ETCD_API_VERSION, Limits, LimitsError, MAX_MESSAGE_BYTES, MAX_STREAMS, Member, Options,
-    QUOTA_BYTES, ServeError, TOKEN_LIFETIME, Tls, TlsError, TlsFiles, serve, serve_with,
+    Cluster, ETCD_API_VERSION, Limits, LimitsError, Listener, MAX_MESSAGE_BYTES, MAX_STREAMS, Member,
+    Options, QUOTA_BYTES, ServeError, TOKEN_LIFETIME, Tls, TlsError, TlsFiles, serve,
 };

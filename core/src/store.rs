@@ -154,35 +154,24 @@ pub trait Store: Send + 'static {
     /// Notes that `group` is committed up to `index`, which is already durable in its log.
     ///
     /// This does no I/O. The hint becomes durable with the next [`Store::commit`] or [`Store::settle`], and
-    /// not ahead of that commit's writes. A crash may lose it. The default does nothing.
-    fn set_commit_hint(&mut self, group: GroupId, index: Index) {
-        let _ = (group, index);
-    }
+    /// not ahead of that commit's writes. A crash may lose it.
+    fn set_commit_hint(&mut self, group: GroupId, index: Index);
 
-    /// The highest durable commit hint of `group`, for [`Raft::detect_loss`](crate::Raft::detect_loss). The
-    /// default is 0.
-    fn commit_hint(&self, group: GroupId) -> Index {
-        let _ = group;
-        Index(0)
-    }
+    /// The highest durable commit hint of `group`, for [`Raft::detect_loss`](crate::Raft::detect_loss), or 0.
+    fn commit_hint(&self, group: GroupId) -> Index;
 
     /// The bytes last passed to [`Store::set_metadata`]; empty in a new store. This must not block.
     ///
-    /// The driver keeps its run history here, which lets peers detect a wiped or stale store. The default,
-    /// `None`, means that the store keeps no metadata, and turns that detection off.
-    fn metadata(&self) -> Option<Vec<u8>> {
-        None
-    }
+    /// The driver keeps its run history here, which lets peers detect a wiped or stale store. With `None`,
+    /// the node does not start.
+    fn metadata(&self) -> Option<Vec<u8>>;
 
     /// Replaces the metadata, atomically and durably. Keep it in the same file or database as the log, so
-    /// that an old copy of one is an old copy of both. Not called if [`Store::metadata`] returns `None`.
+    /// that an old copy of one is an old copy of both.
     ///
     /// # Errors
     /// As [`Store::commit`].
-    fn set_metadata(&mut self, metadata: &[u8]) -> Result<(), Self::Error> {
-        let _ = metadata;
-        Ok(())
-    }
+    fn set_metadata(&mut self, metadata: &[u8]) -> Result<(), Self::Error>;
 
     /// Like [`Store::commit`] followed by [`Store::set_metadata`], which the default calls. Override it if one sync can
     /// cover both. If a write is [refused](Store::refused), the metadata must be unchanged.

@@ -161,6 +161,8 @@ mod env;
 mod confirm;
 #[cfg(feature = "node")]
 mod error;
+#[cfg(feature = "node")]
+mod legacy;
 
 pub mod members;
 

@@ -15,7 +15,7 @@ use crate::{
     env::StateDir,
     error::Error,
     format::{
-        CodecError, Formats,
+        CodecError,
         envelope::{Envelope, Stamp},
         hash::{self, StateHash},
     },
@@ -73,7 +73,7 @@ pub fn migrate<S: Service>(machine: &mut Machine<S>, entry: &Entry, version: u32
 fn switch_version<S: Replicate>(machine: &mut S::Machine, entry: &Entry, versions: RangeInclusive<u32>) {
     let envelope = Envelope::open(&entry.payload).0;
     let switch =
-        Switch { entry: entry.id, envelope, versions, applied_at: entry.id.index, fires_timers: true };
+        Switch { entry: entry.id, envelope, versions, applied_at: entry.id.index, fires_timers: false };
     S::PrivateAdapter::switch_version(machine, switch);
 }
 
@@ -105,7 +105,7 @@ pub fn until_all_timers_due<S: Replicate>(replica: &Replica<S::Machine>) -> Opti
 /// # Errors
 /// If it would be decoded as another command, or not at all.
 pub fn encode_command<T: Serialize + DeserializeOwned>(command: &T) -> Result<Bytes, CodecError> {
-    crate::format::encode_command(command, Formats::All)
+    crate::format::encode_command(command)
 }
 
 /// Decodes a reply as [`Node::propose`](crate::Node::propose) does.

@@ -2,9 +2,9 @@
 
 use prost::Message as _;
 use quorate_coord::{
-    machine::{Command, Machine, NEWEST_VERSION},
+    machine::{Command, Machine},
     pb::{
-        command::{Author, MemberRecord, MembersChange, RaftMembers, Tick, members_change::Change},
+        command::{Author, Tick},
         messaging::{ExecuteRequest, ExecuteResponse},
     },
 };
@@ -20,11 +20,8 @@ const QUOTA_BYTES: u64 = 4096;
 /// does not survive a snapshot.
 pub fn messaging(mut bytes: &[u8]) {
     let mut machine = Machine::new();
-    let raft = RaftMembers { voters: vec![1], next_id: 2, ..RaftMembers::default() };
-    let record = MemberRecord { id: 1, format: NEWEST_VERSION, ..MemberRecord::default() };
-    for change in [Change::Raft(raft), Change::Record(record)] {
-        machine.apply_command(Command::Members(MembersChange { cluster: 1, term: 0, change: Some(change) }));
-    }
+    // The first command sets the cluster version, even if it fails.
+    machine.apply_command(Command::Tick(Tick::default()));
     while let Ok(request) = ExecuteRequest::decode_length_delimited(&mut bytes) {
         if request == ExecuteRequest::default() {
             let from = machine.now();
@@ -43,10 +40,10 @@ pub fn messaging(mut bytes: &[u8]) {
 fn execute(machine: &mut Machine, request: ExecuteRequest, time_ms: u64) {
     let before = machine.clone();
     let local = machine.query_messaging(&Author::default(), &request, time_ms);
-    let payload = request.into_command(Author::default(), time_ms, QUOTA_BYTES);
+    let payload = Command::messaging(request, time_ms, QUOTA_BYTES).encode();
     let reply =
         machine.apply(&Entry { id: LogId::new(Term(1), Index(1)), kind: EntryKind::Command, payload });
-    let response = ExecuteResponse::from_reply(reply);
+    let response = ExecuteResponse::try_from(reply);
     if !response.as_ref().is_ok_and(|response| response.succeeded || response.keys.is_some()) {
         assert_eq!(*machine, before, "{response:?}");
     }

@@ -7,9 +7,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use quorate_core::sessions;
 
 use crate::{
-    divergence, sessions,
+    divergence,
     snapshot::transfer::frame::{self, Frame},
     telemetry::trace::TraceContext,
     transport::forward,
@@ -25,9 +26,9 @@ pub fn peer(bytes: &[u8]) {
     let request = Bytes::copy_from_slice(bytes);
     let mut rest = request.clone();
     if let Ok(ticket) = forward::take_ticket(&mut rest)
-        && let Ok((command, trace, format)) = forward::decode_request(rest)
+        && let Ok((command, trace)) = forward::decode_request(rest)
     {
-        assert_eq!(forward::encode_request(ticket, &command, trace, format), request);
+        assert_eq!(forward::encode_request(ticket, &command, trace), request);
     }
     if let Ok(answer) = forward::decode_answer(request.clone()) {
         assert!(forward::decode_answer(forward::encode_answer(answer)).is_ok());

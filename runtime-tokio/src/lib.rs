@@ -124,7 +124,7 @@
 //!
 //! # Custom stores
 //!
-//! The `conformance` module, behind the feature of that name, tests any implementation against the
+//! The `conformance` module of `quorate-storage-memory` tests any implementation against the
 //! [`Store`](quorate_core::Store) contract.
 //!
 //! # Limitations
@@ -171,12 +171,7 @@ pub use host::{Host, HostBuilder};
 pub use quorate_core::driver::StateMismatch;
 #[cfg(feature = "record")]
 pub use quorate_core::recording::Payloads;
-#[cfg(feature = "conformance")]
-pub use quorate_storage_memory::conformance;
-pub use quorate_storage_memory::{
-    MemorySnapshotReader, MemorySnapshotWriter, MemorySnapshots, MemoryStore, MemoryStoreError,
-    MemoryStoreReader,
-};
+pub use quorate_storage_memory::MemoryStore;
 pub use snapshot::{SnapshotActivity, SnapshotCounts, SnapshotProgress, SnapshotSource};
 #[cfg(feature = "record")]
 pub use telemetry::record::{DumpError, Recording, RecordingDump, RecordingEnded, RecordingStatus};

@@ -28,7 +28,7 @@
 //!   and memberships.
 //! - **A directory belongs to one node of one cluster**, and only one process can have it open.
 //!
-//! The store is tested by the conformance suite (`quorate_runtime_tokio::conformance`), which any store can
+//! The store is tested by the conformance suite (`quorate_storage_memory::conformance`), which any store can
 //! run, and by `storage-redb/tests`. `sim/mutants/run --by store` injects bugs and checks that the tests
 //! catch each one.
 //!
@@ -72,9 +72,8 @@
 //!
 //! The header holds the store's identity (cluster, node and format version) and two slots for the watermark.
 //!
-//! Every format is versioned. An unknown version is rejected with an error that lists the known ones. Stores
-//! of versions 1 to 4 are upgraded to version 5 when they are opened, and earlier releases then refuse them.
-//! A store that was created before version 4 continues without a journal.
+//! Every format is versioned. An unknown version is rejected with an error that lists the known ones. A store
+//! of version 4 is upgraded to version 5 when it is opened.
 
 mod archive;
 mod database;
@@ -82,6 +81,7 @@ mod error;
 mod file;
 mod inspect;
 mod journal;
+mod legacy;
 mod offline;
 mod options;
 mod poison;

@@ -25,7 +25,6 @@ use crate::{
         code::Code,
         framing::{GROUP, Kind, Violation, hello},
         stream_io,
-        version::BULK_SINCE,
     },
     state::Shared,
 };
@@ -42,12 +41,6 @@ pub(crate) async fn open(
     let to = peer.id;
     let not_delivered = |why: String| ForwardError::NotDelivered { to, why };
     let link = peer.link().ok_or_else(|| not_delivered("there is no connection".into()))?;
-    if link.version < BULK_SINCE {
-        let spoken = link.version;
-        return Err(not_delivered(format!(
-            "the connection uses transport version {spoken}; bulk streams need version {BULK_SINCE}"
-        )));
-    }
     let Ok(slot) = link.bulk_out.clone().try_acquire_owned() else {
         let limit = shared.limits.bulk_streams;
         return Err(not_delivered(format!("the limit of {limit} streams to the peer is reached")));

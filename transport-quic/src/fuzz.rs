@@ -5,7 +5,7 @@ use quorate_core::{GroupId, wire};
 use crate::protocol::{
     code::Code,
     framing::{HELLO, Kind, Packer, Parser},
-    version::KNOWN_VERSIONS,
+    version::VERSION,
 };
 
 /// A parsed stream: its kind, its frames and how it ended.
@@ -14,15 +14,14 @@ type Found = (Option<Kind>, Vec<(GroupId, Vec<u8>)>, Result<(), Code>);
 /// Parses `bytes` as a stream from a peer. Checks that the frames do not depend on chunk boundaries and that
 /// packing them reproduces the input.
 ///
-/// The first byte selects the negotiated version and the second the chunk size.
+/// The first byte selects the chunk size.
 ///
 /// # Panics
 /// If a check fails.
 pub fn stream(bytes: &[u8]) {
-    let [version, cut, rest @ ..] = bytes else { return };
-    let version = KNOWN_VERSIONS[usize::from(*version) % KNOWN_VERSIONS.len()];
-    let whole = parse(version, rest, rest.len().max(1));
-    assert_eq!(parse(version, rest, usize::from(*cut) + 1), whole, "in pieces");
+    let [cut, rest @ ..] = bytes else { return };
+    let whole = parse(rest, rest.len().max(1));
+    assert_eq!(parse(rest, usize::from(*cut) + 1), whole, "in pieces");
     let (kind, frames, _) = whole;
     if kind.is_none() {
         return;
@@ -34,13 +33,13 @@ pub fn stream(bytes: &[u8]) {
     assert!(rest[HELLO..].starts_with(&packer.pieces().concat()), "packed again");
 }
 
-fn parse(version: u8, bytes: &[u8], size: usize) -> Found {
+fn parse(bytes: &[u8], size: usize) -> Found {
     let mut parser = Parser::new(wire::MAX_FRAME);
     let (mut kind, mut frames) = (None, Vec::new());
     for piece in bytes.chunks(size) {
         parser.push(piece);
         if kind.is_none() {
-            match parser.hello(version) {
+            match parser.hello(VERSION) {
                 Ok(found) => kind = found,
                 Err(violation) => return (None, frames, Err(violation.code())),
             }

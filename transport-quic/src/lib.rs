@@ -77,20 +77,17 @@
 //! private key, only the other mechanisms apply. [`Credentials::from_secrets`] always generates a new key.
 //!
 //! # Versions
-//! Two nodes use the newest transport version that both support, out of [`KNOWN_TRANSPORT_VERSIONS`] or the
-//! subset in [`Options::versions`]. It is negotiated by ALPN: `quorate` is version 1, `quorate/2` is version
-//! 2, and so on. Version 2 adds bulk streams; opening one to a version 1 node returns an error. Version 3
-//! adds the calls stream; with older nodes, each request uses a forward stream.
+//! Two nodes use the newest transport version that both support. It is negotiated by ALPN, as `quorate/6`. This release
+//! supports only [`TRANSPORT_VERSION`].
 //!
 //! Nodes without a common version negotiate `quorate/none`. The dialling side then opens a unidirectional
 //! stream and sends the magic and its versions, one byte each. The other side closes the connection with code
-//! 5 and both lists, which both nodes log. A build from before 0.1.0 may not know `quorate/none`, and then
-//! only sees the handshake fail.
+//! 5 and both lists, which both nodes log.
 //!
 //! # Streams
 //! | Stream | Opened by | Content | Priority |
 //! | --- | --- | --- | --- |
-//! | greeting | Each side; unidirectional; since version 5 | A hello, then up to 64 KiB for the node's [`Handshake`](quorate_runtime_tokio::Handshake) | Read before any other stream |
+//! | greeting | Each side; unidirectional | A hello, then up to 64 KiB for the node's [`Handshake`](quorate_runtime_tokio::Handshake) | Read before any other stream |
 //! | control | Each side; unidirectional | A hello, then frames with messages of [`Class::Control`](quorate_core::Class::Control) | First |
 //! | calls | The caller; bidirectional; one per side | A hello, then frames with requests of up to 32 KiB. Reverse direction: responses, in order of completion | Second |
 //! | forward | The caller; bidirectional; one per request | A hello, then one frame with a longer request. Reverse direction: the response | Second |
@@ -127,7 +124,7 @@
 //! | operation | 1: 0 a request follows, 1 the request is cancelled |
 //! | request | The remainder |
 //!
-//! The response to a call is also a frame, with the request number in place of the group. Since version 4, a
+//! The response to a call is also a frame, with the request number in place of the group. A
 //! response of more than 32 KiB uses its own stream so that it does not block others. The body of the frame
 //! is:
 //!
@@ -204,7 +201,7 @@ pub use pki::credentials::Credentials;
 pub use pki::names::{ClusterId, NameError, node_name, node_of};
 pub use pki::secret::{Secret, SecretError};
 pub use port::PeerPort;
-pub use protocol::version::{KNOWN_VERSIONS as KNOWN_TRANSPORT_VERSIONS, VERSION as TRANSPORT_VERSION};
+pub use protocol::version::VERSION as TRANSPORT_VERSION;
 pub use stats::{BulkStats, ClassStats, ConnectionStats, PeerStats, RefusalStats, Stats};
 #[doc(hidden)]
 pub use tls::crypto_provider;

@@ -22,7 +22,7 @@ use crate::{
     pki::{advice, keys::Subject},
     protocol::{
         code::{Code, alert},
-        version::Versions,
+        version,
     },
     state::Shared,
     stats::Refusals,
@@ -41,7 +41,6 @@ pub(crate) type Handler = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
 pub(crate) struct Listener {
     pub(crate) sockets: Sockets,
     pub(crate) limits: Limits,
-    pub(crate) versions: Versions,
     pub(crate) runtime: Handle,
     /// Cancelled when the port closes.
     pub(crate) stop: CancellationToken,
@@ -66,12 +65,10 @@ impl Listener {
         (endpoint, sockets): (Endpoint, Sockets),
         tls: Tls,
         limits: Limits,
-        versions: Versions,
         runtime: Handle,
     ) -> Arc<Self> {
         Arc::new(Self {
             sockets,
-            versions,
             runtime,
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
@@ -153,7 +150,7 @@ impl Listener {
         if self.tls().subject == Subject::SecretHolder && alert(err) == Some(UNKNOWN_AUTHORITY) {
             advice::WRONG_SECRET.into()
         } else {
-            self.versions.hint(err)
+            version::hint(err)
         }
     }
 

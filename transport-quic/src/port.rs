@@ -26,7 +26,6 @@ use crate::{
     },
     listener::Listener,
     pki::{PkiError, credentials::Credentials, names::ClusterId},
-    protocol::version::Versions,
     state::Shared,
     tls::Tls,
     transport::{BindError, QuicTransport},
@@ -79,12 +78,11 @@ impl PeerPort {
     pub fn bind(listen: SocketAddr, credentials: &Credentials) -> Result<Self, BindError> {
         let runtime = Handle::try_current().map_err(|_| BindError::NoRuntime)?;
         let limits = Limits { forward_bytes: FORWARD_BYTES, ..Limits::default() };
-        let versions = Versions::all();
-        let (tls, server) = Tls::new(&credentials.keys, credentials.subject, &limits, &versions)?;
+        let (tls, server) = Tls::new(&credentials.keys, credentials.subject, &limits)?;
         let failed = |error| BindError::Listen { listen, error };
         let (sockets, endpoint, socket) =
             Sockets::listen(listen, limits.socket_buffer, &credentials.keys, server).map_err(failed)?;
-        let listener = Listener::new((endpoint.clone(), sockets), tls, limits, versions, runtime);
+        let listener = Listener::new((endpoint.clone(), sockets), tls, limits, runtime);
         listener.tasks.spawn(accept::accept(listener.clone(), endpoint));
         Ok(Self(Arc::new(Owner { listener, socket: Mutex::new(Some(socket)) })))
     }
@@ -132,8 +130,7 @@ impl PeerPort {
     /// in effect.
     pub fn set_credentials(&self, credentials: &Credentials) -> Result<(), PkiError> {
         let listener = &self.0.listener;
-        let (tls, server) =
-            Tls::new(&credentials.keys, credentials.subject, &listener.limits, &listener.versions)?;
+        let (tls, server) = Tls::new(&credentials.keys, credentials.subject, &listener.limits)?;
         listener.set_tls(tls, server);
         info!(address = %listener.sockets.local, "replaced this node's credentials");
         if let Some(node) = listener.node() {

@@ -20,7 +20,6 @@ use crate::{
     listener::Listener,
     peer::Peer,
     pki::names::ClusterId,
-    protocol::version::Versions,
     stats::Counter,
 };
 
@@ -29,7 +28,6 @@ pub(crate) struct Shared {
     pub(crate) cluster: ClusterId,
     pub(crate) listener: Arc<Listener>,
     pub(crate) limits: Limits,
-    pub(crate) versions: Versions,
     pub(crate) resolver: Resolver,
     /// The allow-list. `None` allows every node of the cluster.
     pub(crate) allowed: RwLock<Option<BTreeSet<NodeId>>>,
@@ -64,7 +62,6 @@ impl Shared {
             id,
             cluster,
             listener: listener.clone(),
-            versions: listener.versions.clone(),
             resolver,
             allowed: RwLock::new(allowed),
             stop: listener.stop.child_token(),

@@ -30,7 +30,7 @@ use crate::{
         names::{self, ClusterId, NameError},
         verifier::{BothRoles, Servers},
     },
-    protocol::version::{CALL_PROTOCOL, Versions},
+    protocol::version::{self, CALL_PROTOCOL},
 };
 
 /// The client configuration and the certificate verifiers. The endpoint holds the server configuration.
@@ -48,7 +48,6 @@ impl Tls {
         keys: &Keys,
         subject: Subject,
         limits: &Limits,
-        versions: &Versions,
     ) -> Result<(Self, ServerConfig), PkiError> {
         let roots = roots(keys)?;
         let algorithms = provider().signature_verification_algorithms;
@@ -56,7 +55,7 @@ impl Tls {
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
         let mut clients = clients.build().map_err(|err| tls(&err))?;
         check(keys, &servers, &*clients)?;
-        let mut protocols = versions.protocols();
+        let mut protocols = version::protocols();
         if subject != Subject::Node {
             clients = Arc::new(BothRoles { clients, servers: servers.clone() });
             protocols.push(CALL_PROTOCOL.to_vec());
@@ -72,7 +71,6 @@ impl Tls {
         identity: &Identity,
         (cluster, id): (ClusterId, NodeId),
         limits: &Limits,
-        versions: &Versions,
     ) -> Result<(Self, ServerConfig), PkiError> {
         if (identity.cluster(), identity.node()) != (cluster, id) {
             return Err(certificate_error(
@@ -84,7 +82,7 @@ impl Tls {
                 ),
             ));
         }
-        Self::new(&identity.keys, Subject::Node, limits, versions)
+        Self::new(&identity.keys, Subject::Node, limits)
     }
 
     /// Returns the configuration for dialling `address` with these ALPN protocols.

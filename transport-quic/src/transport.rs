@@ -23,7 +23,6 @@ use crate::{
     peer::Peer,
     pki::{Identity, PkiError},
     port::PeerPort,
-    protocol::version::{KNOWN_VERSIONS, Versions},
     rpc::forward,
     state::Shared,
     stats::Stats,
@@ -57,12 +56,6 @@ pub enum BindError {
     /// The limits are invalid.
     #[error(transparent)]
     Limits(#[from] LimitsError),
-    /// The list of transport versions is empty or includes one that this release does not know.
-    #[error("unsupported transport versions {asked:?}: choose at least one out of {KNOWN_VERSIONS:?}")]
-    Versions {
-        /// The requested versions.
-        asked: Vec<u8>,
-    },
     /// Called outside a tokio runtime.
     #[error("a transport needs a tokio runtime to run in")]
     NoRuntime,
@@ -91,10 +84,9 @@ impl QuicTransport {
     /// role).
     pub fn bind(options: Options) -> Result<Self, BindError> {
         let runtime = Handle::try_current().map_err(|_| BindError::NoRuntime)?;
-        let Options { id, cluster, listen, peers, resolver, allow, versions, identity, limits } = options;
+        let Options { id, cluster, listen, peers, resolver, allow, identity, limits } = options;
         limits.check()?;
-        let versions = Versions::new(&versions).ok_or(BindError::Versions { asked: versions })?;
-        let (tls, server) = Tls::for_node(&identity, (cluster, id), &limits, &versions)?;
+        let (tls, server) = Tls::for_node(&identity, (cluster, id), &limits)?;
         let peers: BTreeMap<_, _> = peers
             .into_iter()
             .filter(|&(peer, _)| peer != id)
@@ -106,7 +98,7 @@ impl QuicTransport {
         let failed = |error| BindError::Listen { listen, error };
         let (sockets, endpoint, _) =
             Sockets::listen(listen, limits.socket_buffer, &identity.keys, server).map_err(failed)?;
-        let listener = Listener::new((endpoint, sockets), tls, limits, versions, runtime);
+        let listener = Listener::new((endpoint, sockets), tls, limits, runtime);
         Ok(Self { shared: Shared::new(&listener, (cluster, id), resolver, allow, peers), port: None })
     }
 
@@ -143,7 +135,7 @@ impl QuicTransport {
             });
         }
         let who = (shared.cluster, shared.id);
-        let (tls, server) = Tls::for_node(identity, who, &shared.limits, &shared.versions)?;
+        let (tls, server) = Tls::for_node(identity, who, &shared.limits)?;
         shared.listener.set_tls(tls, server);
         info!(node = %shared.id, "replaced this node's certificate and authorities");
         revalidate::check_all(shared);

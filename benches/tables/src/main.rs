@@ -8,7 +8,7 @@
 //! | `read ROWS SECONDS LENGTH` | Reads `LENGTH` rows at random places | Such reads per second |
 //! | `replay` | Replays the archive | The seconds to load its full backup, the seconds to show its steps, and their number |
 //!
-//! `run --baseline` builds this file against an older library, so it uses only what commit a63b787e has.
+//! `run --baseline` builds this file against the library of another commit, so it uses only the documented API.
 
 #[cfg(feature = "archive")]
 mod archive;

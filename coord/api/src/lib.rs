@@ -12,11 +12,8 @@ pub mod support;
 mod txn;
 mod watch;
 
+#[doc(hidden)]
+pub use kv::bytes;
 pub use kv::{Compact, Delete, Get, Put, SortBy, end_of_prefix};
 pub use txn::{Compare, Field, Operand, Txn};
 pub use watch::{Event, Watch};
-#[doc(hidden)]
-pub use {
-    kv::bytes,
-    messaging::{MESSAGING_FORMAT, REVISED_MESSAGING_FORMAT, messaging_format},
-};

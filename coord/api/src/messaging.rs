@@ -1,43 +1,9 @@
-//! The log entries and outcomes of operations on queues and streams.
+//! The operations on queues and streams.
 
-use bytes::Bytes;
-use prost::Message as _;
-
-use crate::pb::{
-    command::Author,
-    messaging::{
-        ExecuteRequest, ExecuteResponse, Failure, Label, MessagingCommand, Operation, Outcome, failure::Code,
-        operation::Target, outcome::Result as Done, queue_operation::Action as Queue,
-        stream_operation::Action as Stream,
-    },
+use crate::pb::messaging::{
+    Failure, Label, Operation, Outcome, failure::Code, operation::Target, outcome::Result as Done,
+    queue_operation::Action as Queue, stream_operation::Action as Stream,
 };
-
-/// The cluster version that adds queues and streams.
-pub const MESSAGING_FORMAT: u32 = 3;
-
-/// The cluster version that revises their behavior (decision 44).
-pub const REVISED_MESSAGING_FORMAT: u32 = 4;
-
-/// Returns the version of `payload` if it starts like a [`MessagingCommand`]: a version, then field 30.
-#[must_use]
-pub const fn messaging_format(payload: &[u8]) -> Option<u32> {
-    match payload {
-        [0x08, version @ (3 | 4), 0xf2, 0x01, ..] => Some(*version as u32),
-        _ => None,
-    }
-}
-
-impl MessagingCommand {
-    /// Encodes the command in the oldest format that can express it. An older release would ignore the fields
-    /// that it does not know, and diverge.
-    #[must_use]
-    pub fn into_payload(self) -> Bytes {
-        let request = self.request.unwrap_or_default();
-        let is_revised = self.allowance_bytes > 0 || self.expires_streams || request.is_revised();
-        let version = if is_revised { REVISED_MESSAGING_FORMAT } else { MESSAGING_FORMAT };
-        Self { version, request: Some(request), ..self }.encode_to_vec().into()
-    }
-}
 
 impl Operation {
     /// Returns whether the response to this operation can be much larger than the operation.
@@ -73,56 +39,6 @@ impl Operation {
             ),
             Some(Target::AccessKey(_)) | None => false,
         }
-    }
-
-    fn is_revised(&self) -> bool {
-        match &self.target {
-            Some(Target::Queue(it)) => match &it.action {
-                Some(Queue::Create(change) | Queue::Update(change)) => {
-                    let has_limit = change.settings.as_ref().is_some_and(|it| it.max_bytes.is_some());
-                    has_limit || !change.dead_letter_arn.is_empty()
-                }
-                Some(Queue::Receive(receive)) => receive.attempt != 0,
-                Some(Queue::Acknowledge(acknowledge)) => acknowledge.accept_earlier,
-                action => matches!(action, Some(Queue::Peek(_))),
-            },
-            Some(Target::Stream(it)) => {
-                matches!(it.action, Some(Stream::Expire(_) | Stream::SetMaxBytes(_) | Stream::Discard(_)))
-            }
-            Some(Target::AccessKey(_)) | None => false,
-        }
-    }
-}
-
-impl ExecuteRequest {
-    /// Returns whether the request needs [`REVISED_MESSAGING_FORMAT`].
-    #[must_use]
-    pub fn is_revised(&self) -> bool {
-        self.refuse_whole || self.operations.iter().any(Operation::is_revised)
-    }
-
-    /// Encodes the request as the payload of a log entry.
-    #[must_use]
-    pub fn into_command(self, author: Author, time_ms: u64, quota_bytes: u64) -> Bytes {
-        let (request, author) = (Some(self), Some(author));
-        MessagingCommand { request, author, time_ms, quota_bytes, ..MessagingCommand::default() }
-            .into_payload()
-    }
-
-    /// Decodes the request in a log entry's payload, if it has one.
-    #[must_use]
-    pub fn from_command(payload: Bytes) -> Option<Self> {
-        messaging_format(&payload).and_then(|_| MessagingCommand::decode(payload).ok()?.request)
-    }
-}
-
-impl ExecuteResponse {
-    /// Extracts the response from the state machine's reply to [`ExecuteRequest::into_command`].
-    ///
-    /// # Errors
-    /// If the whole request was refused, or the reply is to another kind of command.
-    pub fn from_reply<R: TryInto<Self>>(reply: R) -> Result<Self, R::Error> {
-        reply.try_into()
     }
 }
 

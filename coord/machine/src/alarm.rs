@@ -75,6 +75,8 @@ impl Alarms {
             | Command::Alarm(_)
             | Command::Members(_)
             | Command::Auth(_) => return Ok(()),
+            // Its transaction on keys is checked when it runs.
+            Command::Messaging(_) => return Ok(()),
         };
         match (corrupt, takes_space) {
             (true, _) => Err(KvError::Corrupt),

@@ -5,27 +5,27 @@ use prost::Message as _;
 use quorate_coord_api::pb::{
     command::{
         self, AuthChange, AuthReply, Author, ForcedRecovery, LeaseRenewal, LeaseRenewed, MembersChange,
-        MembersReply, Recorded, Tick, auth_change::Change, command::Op, command_reply::Result as Wire,
+        MembersReply, Recorded, Tick, command::Op, command_reply::Result as Wire,
     },
     etcdserverpb::{
         AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest,
         DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse,
         PutRequest, PutResponse, TxnRequest, TxnResponse,
     },
+    messaging::{ExecuteRequest, ExecuteResponse, MessagingCommand},
 };
 use quorate_core::Term;
 
-use super::{check::is_brief, error::KvError, members::FIRST_VERSION};
-
-/// The newest format of a [`Command`] or [`Reply`]. This release reads every format from 1.
-///
-/// A command is applied only once all members support its format
-/// ([`Machine::version`](super::Machine::version)). A new kind of command, or a change to the meaning of an
-/// existing one, therefore needs a format above [`NEWEST_VERSION`](super::NEWEST_VERSION).
-pub const FORMAT: u32 = 7;
+use super::{
+    check::is_brief,
+    error::KvError,
+    legacy,
+    members::{NEWEST_VERSION, OLDEST_VERSION},
+};
 
 /// A replicated change to the state.
 #[derive(Clone, PartialEq, Debug)]
+#[non_exhaustive]
 pub enum Command {
     /// Writes a key.
     Put(PutRequest),
@@ -52,24 +52,24 @@ pub enum Command {
     Members(MembersChange),
     /// Changes users, roles or permissions.
     Auth(AuthChange),
+    /// Runs a transaction across keys, queues and streams.
+    Messaging(Box<MessagingCommand>),
 }
 
 impl Command {
-    /// Returns the oldest format that has this command. The command is encoded in that format, so that older
-    /// releases can still read the commands they know.
+    /// The bytes that precede a ticket of 16 bytes: the key and the length of that field.
+    pub const TICKET_PREFIX: &[u8] = &[15 << 3 | 2, 16];
+
+    /// Returns the command that runs `request`, with the proposer's Unix time and message quota.
     #[must_use]
-    pub const fn format(&self) -> u32 {
-        match self {
-            Self::Put(_) | Self::DeleteRange(_) | Self::Txn(_) | Self::Compact(_) | Self::Recovered(_) => 1,
-            Self::Auth(AuthChange { change: Some(Change::LogOut(_)) }) => 7,
-            Self::Tick(_)
-            | Self::LeaseGrant(_)
-            | Self::LeaseRevoke(_)
-            | Self::LeaseRenew(_)
-            | Self::Alarm(_)
-            | Self::Members(_)
-            | Self::Auth(_) => 2,
-        }
+    pub fn messaging(request: ExecuteRequest, time_ms: u64, quota_bytes: u64) -> Self {
+        let request = Some(request);
+        Self::Messaging(Box::new(MessagingCommand {
+            request,
+            time_ms,
+            quota_bytes,
+            ..MessagingCommand::default()
+        }))
     }
 
     /// Returns whether `payload` starts like an encoded put: the format field, then the put field. The rest
@@ -77,6 +77,11 @@ impl Command {
     pub(super) const fn looks_like_put(payload: &[u8]) -> bool {
         // Each protobuf field starts with its number and wire type.
         matches!(payload, [0x08, 1..=0x7f, 0x12, ..])
+    }
+
+    /// Like [`Command::looks_like_put`], for a messaging command.
+    pub(super) const fn looks_like_messaging(payload: &[u8]) -> bool {
+        matches!(payload, [0x08, 1..=0x7f, 0x72, ..])
     }
 
     /// Returns whether the command touches at most a few individual keys.
@@ -93,7 +98,8 @@ impl Command {
             | Self::LeaseRenew(_)
             | Self::Alarm(_)
             | Self::Members(_)
-            | Self::Auth(_) => false,
+            | Self::Auth(_)
+            | Self::Messaging(_) => false,
         }
     }
 
@@ -111,7 +117,8 @@ impl Command {
             | Self::Txn(_)
             | Self::LeaseGrant(_)
             | Self::LeaseRevoke(_)
-            | Self::Auth(_) => false,
+            | Self::Auth(_)
+            | Self::Messaging(_) => false,
         }
     }
 
@@ -141,7 +148,6 @@ impl Command {
     }
 
     fn encode_with(self, author: Option<Author>) -> Bytes {
-        let version = self.format();
         let op = match self {
             Self::Put(put) => Op::Put(put),
             Self::DeleteRange(delete) => Op::DeleteRange(delete),
@@ -155,8 +161,11 @@ impl Command {
             Self::Alarm(alarm) => Op::Alarm(alarm),
             Self::Members(change) => Op::Members(change),
             Self::Auth(change) => Op::Auth(change),
+            Self::Messaging(command) => Op::Messaging(*command),
         };
-        command::Command { version, op: Some(op), author }.encode_to_vec().into()
+        command::Command { version: OLDEST_VERSION, op: Some(op), author, ticket: Bytes::new() }
+            .encode_to_vec()
+            .into()
     }
 
     /// Decodes the payload of a log entry. Keys and values in the result share its buffer.
@@ -172,20 +181,26 @@ impl Command {
     /// # Errors
     /// As [`Command::decode`].
     pub fn decode_with_author(payload: Bytes) -> Result<(Self, Option<Author>), KvError> {
-        Self::decode_upto(payload, FORMAT)
+        let (_, command, author) = Self::decode_at(payload, NEWEST_VERSION)?;
+        Ok((command, author))
     }
 
-    /// Decodes the command and its author, accepting formats up to `newest`.
-    pub(super) fn decode_upto(payload: Bytes, newest: u32) -> Result<(Self, Option<Author>), KvError> {
-        let command = command::Command::decode(payload)
-            .map_err(|why| KvError::BadCommand(format!("a log entry is no command: {why}")))?;
+    /// Decodes the format, the command and its author, if a state at the cluster `version` accepts that format.
+    pub(super) fn decode_at(payload: Bytes, version: u32) -> Result<(u32, Self, Option<Author>), KvError> {
+        let command = match legacy::decode_messaging(&payload) {
+            Some(command) => command,
+            None => command::Command::decode(payload)
+                .map_err(|why| KvError::BadCommand(format!("a log entry is no command: {why}")))?,
+        };
+
         let found = command.version;
-        if !(1..=newest).contains(&found) {
+        if !(1..=version).contains(&found) && found != OLDEST_VERSION {
             // This text is part of the reply, so it must be identical on replicas of every release.
             let what =
-                format!("a command of format {found} can't be applied: all members know 1 to {newest}");
+                format!("a command of format {found} can't be applied: all members know 1 to {version}");
             return Err(KvError::BadCommand(what));
         }
+
         let author = command.author;
         let command = match command.op {
             Some(Op::Put(put)) => Ok(Self::Put(put)),
@@ -200,16 +215,18 @@ impl Command {
             Some(Op::Alarm(alarm)) => Ok(Self::Alarm(alarm)),
             Some(Op::Members(change)) => Ok(Self::Members(change)),
             Some(Op::Auth(change)) => Ok(Self::Auth(change)),
+            Some(Op::Messaging(command)) => Ok(Self::Messaging(Box::new(command))),
             None => Err(KvError::BadCommand(format!(
                 "a command of format {found} is of no kind that this version knows"
             ))),
         };
-        command.map(|command| (command, author))
+        command.map(|command| (found, command, author))
     }
 }
 
 /// The result of a successful command. Headers contain only the revision; the server fills in the rest.
 #[derive(Clone, PartialEq, Debug)]
+#[non_exhaustive]
 pub enum Response {
     /// The result of a put.
     Put(PutResponse),
@@ -237,6 +254,8 @@ pub enum Response {
     Members(MembersReply),
     /// The result of a change to users, roles or permissions.
     Auth(AuthReply),
+    /// The result of a transaction across keys, queues and streams.
+    Messaging(ExecuteResponse),
 }
 
 /// The state machine's reply to a command.
@@ -264,11 +283,11 @@ impl From<Reply> for Bytes {
             Ok(Response::Alarm(alarm)) => Wire::Alarm(alarm),
             Ok(Response::Members(reply)) => Wire::Members(reply),
             Ok(Response::Auth(reply)) => Wire::Auth(reply),
+            Ok(Response::Messaging(response)) => Wire::Messaging(response),
             Err(error) => Wire::Error(error.to_wire()),
         };
-        // Every release can read these replies. A reply to a command of a later format uses that format,
-        // which its proposer supports.
-        let version = FIRST_VERSION;
+        // Every member can read this format. A reply to a command of a later one may use that.
+        let version = OLDEST_VERSION;
         let reply = command::CommandReply { version, result: Some(result), revision: reply.revision };
         reply.encode_to_vec().into()
     }
@@ -276,12 +295,13 @@ impl From<Reply> for Bytes {
 
 /// An error decoding a [`Reply`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ReplyError {
     /// The bytes are not a valid protobuf message.
     #[error("cannot decode the reply: {0}")]
     Decode(#[from] prost::DecodeError),
     /// The reply's format is unsupported, as from a newer release.
-    #[error("unsupported reply format {0}: this release supports 1 to {FORMAT}")]
+    #[error("unsupported reply format {0}: this release supports up to {NEWEST_VERSION}")]
     Format(u32),
     /// The result is missing or of an unknown kind.
     #[error("the reply's result is missing or of an unknown kind")]
@@ -293,7 +313,7 @@ impl TryFrom<Bytes> for Reply {
 
     fn try_from(bytes: Bytes) -> Result<Self, ReplyError> {
         let reply = command::CommandReply::decode(bytes)?;
-        if !(1..=FORMAT).contains(&reply.version) {
+        if !(OLDEST_VERSION..=NEWEST_VERSION).contains(&reply.version) {
             return Err(ReplyError::Format(reply.version));
         }
         let result = match reply.result.ok_or(ReplyError::Empty)? {
@@ -310,6 +330,7 @@ impl TryFrom<Bytes> for Reply {
             Wire::Alarm(alarm) => Ok(Response::Alarm(alarm)),
             Wire::Members(reply) => Ok(Response::Members(reply)),
             Wire::Auth(reply) => Ok(Response::Auth(reply)),
+            Wire::Messaging(response) => Ok(Response::Messaging(response)),
             Wire::Error(error) => Err(KvError::from_wire(error)),
         };
         Ok(Self { revision: reply.revision, result })
@@ -319,6 +340,16 @@ impl TryFrom<Bytes> for Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_ticket_is_a_field_of_any_command() {
+        let command = Command::messaging(ExecuteRequest::default(), 1, 2);
+        let payload = Bytes::from([&command.clone().encode(), Command::TICKET_PREFIX, &[9; 16]].concat());
+
+        assert!(Command::looks_like_messaging(&payload));
+        assert_eq!(command::Command::decode(payload.clone()).unwrap().ticket, [9; 16][..]);
+        assert_eq!(Command::decode(payload), Ok(command));
+    }
 
     #[test]
     fn recognizes_a_put_by_its_encoded_prefix() {

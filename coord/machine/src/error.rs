@@ -62,10 +62,6 @@ pub enum KvError {
     /// Replicas have diverged. Writes fail until the CORRUPT alarm is disarmed.
     #[error("etcdserver: corrupt cluster")]
     Corrupt,
-    /// The command needs a higher [cluster version](super::Machine::version): some member runs an older
-    /// release.
-    #[error("etcdserver: not capable")]
-    NotCapable,
     /// No current member has this id.
     #[error("etcdserver: member not found")]
     MemberNotFound,
@@ -136,7 +132,6 @@ impl KvError {
             | Self::InvalidSort
             | Self::TooManyOps
             | Self::DuplicateKey
-            | Self::NotCapable
             | Self::TooLarge
             | Self::AnswerTooLarge
             | Self::Auth(_) => Code::Unknown,

@@ -11,7 +11,7 @@
 //! first. A lease lives for at least its TTL and, while a leader sends ticks, for at most about two ticks
 //! more. Without a leader, leases do not expire.
 //!
-//! From cluster version 3, a tick ends a bounded number of leases. The rest are *overdue*: they still exist
+//! A tick ends a bounded number of leases. The rest are *overdue*: they still exist
 //! and can be renewed, and the leader sends further ticks without delay until none is left.
 
 use std::ops::Bound;

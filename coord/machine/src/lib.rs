@@ -38,6 +38,7 @@ mod error;
 mod hash;
 mod import;
 mod lease;
+mod legacy;
 mod members;
 mod messaging;
 mod queue;
@@ -73,18 +74,18 @@ pub use check::{
     is_serializable,
 };
 use check::{Weight, weigh};
-pub use command::{Command, FORMAT, Reply, ReplyError, Response};
+pub use command::{Command, Reply, ReplyError, Response};
 pub use error::KvError;
 use hash::Hasher;
 #[doc(hidden)]
 pub use import::Import;
 use lease::Leases;
 pub use lease::{LeaseInfo, MAX_TTL, MIN_TTL};
-pub use members::{FIRST_VERSION, NEWEST_VERSION, places};
-use messaging::Messaging;
+use legacy::Rules;
+pub use members::{NEWEST_VERSION, OLDEST_VERSION};
 #[doc(hidden)]
 pub use messaging::Rehearsal;
-use quorate_coord_api::messaging_format;
+use messaging::{Messaging, Moment};
 use range::Keys;
 use read::header;
 pub use snapshot::{RestoreError, SNAPSHOT_FORMAT, SnapshotHead};
@@ -94,15 +95,6 @@ pub use stream::EntryCursor;
 pub use ticker::Ticker;
 use tree::Garbage;
 use txn::{Change, Path};
-
-/// The cluster version from which a tick ends no more leases than [`EXPIRY_STEP`] allows.
-const PACED_EXPIRY: u32 = 3;
-
-/// The cluster version from which the state hash covers the contents of values, queues and streams.
-const HASHED_CONTENTS: u32 = 5;
-
-/// The cluster version from which no message is discarded without a trace, and no idempotency key is forgotten early.
-const LOSSLESS_MESSAGING: u32 = 7;
 
 /// A tick stops ending leases once it has removed this many leases and keys in total. Replicas must agree on
 /// it, so changing it needs a new cluster version.
@@ -222,19 +214,11 @@ impl Machine {
         &self.recoveries
     }
 
-    /// Returns the cluster version: the newest command format that all members support. It starts at
-    /// [`FIRST_VERSION`] and never decreases. Every replica rejects commands in a newer format.
+    /// Returns the cluster version: the newest command format that all members support. It is at least
+    /// [`OLDEST_VERSION`] once this release has written an entry, and never decreases. Every replica rejects commands in a newer format.
     #[must_use]
     pub const fn version(&self) -> u32 {
         self.members.version()
-    }
-
-    /// Checks that the cluster accepts commands of this format. Call it before proposing one.
-    ///
-    /// # Errors
-    /// [`KvError::NotCapable`] if some member does not support the format.
-    pub const fn admits(&self, format: u32) -> Result<(), KvError> {
-        if format <= self.version() { Ok(()) } else { Err(KvError::NotCapable) }
     }
 
     /// Returns the member list.
@@ -416,6 +400,7 @@ impl Machine {
     /// Authorizes and applies a command. Any sequence of commands, valid or not, produces the same state,
     /// digest and replies on every replica.
     pub fn apply_as(&mut self, author: Option<&Author>, command: Command) -> Reply {
+        self.members.upgrade();
         self.apply_for(author, command, true)
     }
 
@@ -427,21 +412,27 @@ impl Machine {
             Command::Members(_) | Command::Tick(_) | Command::Compact(_) | Command::Alarm(_)
         );
         let may = if self.auth_enabled() { self.may(author, &command) } else { Ok(()) };
-        let result = may.and_then(|()| self.execute(command, needs_reply));
+        let result = may.and_then(|()| self.execute(author, command, needs_reply));
         Reply { revision: self.revision(), result }
     }
 
     fn apply_entry(&mut self, entry: &Entry, needs_reply: bool) -> Reply {
-        if messaging_format(&entry.payload).is_some_and(|format| format <= self.version()) {
-            self.local.has_writes = true;
-            let result = self.apply_messaging(entry.payload.clone(), needs_reply);
-            return Reply { revision: self.revision(), result };
-        }
-        let command = Command::decode_upto(entry.payload.clone(), self.version());
-        match command.and_then(|(command, author)| Ok((command.in_term(entry.id.term)?, author))) {
+        let decoded = Command::decode_at(entry.payload.clone(), self.version());
+        let accepted = decoded.and_then(|(format, command, author)| {
+            if format >= OLDEST_VERSION {
+                self.members.upgrade();
+            }
+            Ok((command.in_term(entry.id.term)?, author))
+        });
+        match accepted {
             Ok((command, author)) => self.apply_for(author.as_ref(), command, needs_reply),
             Err(error) => Reply { revision: self.revision(), result: Err(error) },
         }
+    }
+
+    /// Returns the rules of the entry that is being applied.
+    const fn rules(&self) -> Rules {
+        Rules::of(self.version())
     }
 
     /// Returns a hash of the whole state. It is equal on replicas that have applied the same commands.
@@ -479,7 +470,12 @@ impl Machine {
         Ok((hasher.finish_32(), revision))
     }
 
-    fn execute(&mut self, command: Command, needs_reply: bool) -> Result<Response, KvError> {
+    fn execute(
+        &mut self,
+        author: Option<&Author>,
+        command: Command,
+        needs_reply: bool,
+    ) -> Result<Response, KvError> {
         self.alarms.admit(&command)?;
         match command {
             Command::Put(put) => {
@@ -524,7 +520,7 @@ impl Machine {
                 self.leases.tick(tick);
                 self.expire_leases();
                 if self.now() > before {
-                    self.messaging.tick(before, self.moment());
+                    self.messaging.tick(before, Moment { clock: self.now(), rules: self.rules() });
                 }
                 Ok(Response::Ticked)
             }
@@ -554,6 +550,7 @@ impl Machine {
             }
             Command::Members(change) => self.members.change(&change).map(Response::Members),
             Command::Auth(change) => self.auth.change(&change).map(Response::Auth),
+            Command::Messaging(command) => self.apply_messaging(author, *command, needs_reply),
         }
     }
 
@@ -585,7 +582,7 @@ impl Machine {
 
     /// Ends overdue leases in order of deadline, each in its own revision.
     fn expire_leases(&mut self) {
-        let mut left = if self.version() >= PACED_EXPIRY { EXPIRY_STEP } else { usize::MAX };
+        let mut left = if self.rules().paces_expiry() { EXPIRY_STEP } else { usize::MAX };
         while left > 0
             && let Some(id) = self.leases.overdue()
         {
@@ -611,7 +608,7 @@ impl StateMachine for Machine {
     /// A write to a few keys takes microseconds and can run inline. A range delete cannot. Nothing runs inline
     /// while authentication is enabled, because permission checks can be slow.
     fn is_brief(&self, entry: &Entry) -> bool {
-        if self.auth_enabled() || messaging_format(&entry.payload).is_some() {
+        if self.auth_enabled() || Command::looks_like_messaging(&entry.payload) {
             return false;
         }
         // Recognizing a put by its first bytes avoids decoding it twice.
@@ -646,16 +643,13 @@ impl StateMachine for Machine {
     /// `None` until compacted versions have been freed.
     fn state_hash(&self) -> Option<u64> {
         let mut hasher = self.begin_digest();
-        let has_contents = self.version() >= HASHED_CONTENTS;
-        hasher.bytes(&self.store.sum(has_contents)?.to_le_bytes());
+        hasher.bytes(&self.store.sum()?.to_le_bytes());
         hasher.bytes(&self.now().to_le_bytes());
         hasher.bytes(&self.members.list().encode_to_vec());
         hasher.bytes(&self.alarms.to_state().encode_to_vec());
         self.messaging.summarize(&mut hasher);
-        if has_contents {
-            for number in [self.messaging.contents().0, self.leases.len() as u64, self.auth.revision()] {
-                hasher.bytes(&number.to_le_bytes());
-            }
+        for number in [self.messaging.contents().0, self.leases.len() as u64, self.auth.revision()] {
+            hasher.bytes(&number.to_le_bytes());
         }
         Some(hasher.finish())
     }

@@ -4,22 +4,19 @@
 //! The cluster version is the newest command format that all members support. Every replica rejects a command
 //! in a newer format, even one that could apply it, so replicas of different releases never diverge.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
-use quorate::members::{self, MemberList, MembershipError, Receipt, Registry, Update};
+use quorate::members::{MemberList, MembershipError, Receipt, Registry, Update};
 use quorate_coord_api::pb::command::{CommandError, MembersChange, MembersReply, MembersState};
 use quorate_core::{Index, Membership};
 
 use super::{Command, KvError, Machine, Reply, Response};
 
-/// The initial cluster version. Every release supports command formats up to this one.
-pub const FIRST_VERSION: u32 = members::FIRST_VERSION;
+/// The oldest cluster version at which this release serves, and the format of its commands. The first of them raises
+/// a new or older state to this version.
+pub const OLDEST_VERSION: u32 = 7;
 
-/// The newest cluster version that this release supports. Version 3 adds queues and streams, whose commands are
-/// not variants of [`Command`], and ends leases in steps. Version 4 revises queues and streams. Version 5
-/// extends the state hash, and replaces a learner in one change. Version 6 adds standbys. Version 7 keeps
-/// messages and idempotency keys that earlier ones dropped, and adds logouts.
+/// The newest cluster version that this release supports. A new kind of command, or a change to the meaning of one,
+/// needs the next number, and must not be proposed until [`Machine::version`] has reached it.
 pub const NEWEST_VERSION: u32 = 7;
 
 #[derive(Clone, PartialEq, Debug)]
@@ -46,7 +43,15 @@ impl Members {
 
     /// Returns the cluster version.
     pub(super) const fn version(&self) -> u32 {
-        self.list.version()
+        self.list.protocol()
+    }
+
+    /// Raises the cluster version to [`OLDEST_VERSION`], unless it is there.
+    pub(super) const fn upgrade(&mut self) {
+        if self.version() < OLDEST_VERSION {
+            self.list.raise_to(OLDEST_VERSION);
+            self.state.format = OLDEST_VERSION;
+        }
     }
 
     /// Updates the list to match a committed Raft membership.
@@ -65,7 +70,7 @@ impl Members {
         &self.state
     }
 
-    /// Returns what is stored and hashed. It is encoded like [`Members::to_state`], with more fields from version 6.
+    /// Returns what is stored and hashed. It is encoded like [`Members::to_state`], with more fields.
     pub(super) const fn list(&self) -> &MemberList {
         &self.list
     }
@@ -77,22 +82,15 @@ impl Members {
 }
 
 impl Registry for Machine {
-    const VERSION: u32 = NEWEST_VERSION;
+    const PROTOCOL: u32 = NEWEST_VERSION;
+    const OLDEST_PROTOCOL: u32 = OLDEST_VERSION;
 
-    fn supported_version(&self) -> u32 {
-        self.local.release.min(NEWEST_VERSION)
+    fn supported_protocol(&self) -> u32 {
+        self.local.release
     }
 
     fn has_accepted_writes(&self, cluster: u64) -> bool {
         self.local.has_writes || self.local.restored_from == Some(cluster)
-    }
-
-    fn can_replace_learner(&self) -> bool {
-        self.members.version() >= 5
-    }
-
-    fn has_standbys(&self) -> bool {
-        self.members.version() >= 6
     }
 
     fn member_list(&self) -> &MemberList {
@@ -127,13 +125,6 @@ fn convert<To: prost::Message + Default>(from: &impl prost::Message) -> To {
     To::decode(&*from.encode_to_vec()).expect("the two messages have the same fields")
 }
 
-/// Returns the `host:port` parts of `urls`, without their schemes.
-#[doc(alias = "addresses")]
-#[must_use]
-pub fn places(urls: &[String]) -> BTreeSet<&str> {
-    members::host_ports(urls)
-}
-
 #[cfg(test)]
 mod tests {
     use quorate_coord_api::pb::command::{
@@ -166,7 +157,7 @@ mod tests {
         for change in
             records.into_iter().chain([Change::Raft(raft), Change::Wish(wish), Change::Refused(ended)])
         {
-            let change = MembersChange { cluster: 1, term: 2, change: Some(change) };
+            let change = MembersChange { cluster: 1, term: 2, change: Some(change), protocol: 3 };
             assert_eq!(convert::<MembersChange>(&convert::<Update>(&change)), change);
         }
     }

@@ -6,8 +6,7 @@
 //!
 //! ```text
 //! magic       8 bytes   "QRTCOORD"
-//! version     u32       6. Before cluster version 7: 2, or with a messaging section 3, 4 from cluster
-//!                       version 4, and 5 with standbys
+//! version     u32       6
 //! revision    i64       current revision, at least 1
 //! compacted   i64       revision of the last compaction, or -1
 //! keys        u64       number of keys
@@ -31,8 +30,7 @@
 //! digest      u64       `Machine::digest` of the state
 //! ```
 //!
-//! Protobuf messages must be encoded exactly as this release encodes them. Version 1 can also be read. It
-//! lacks `order` and the four parts, and its digest omits them.
+//! Protobuf messages must be encoded exactly as this release encodes them.
 //!
 //! Nothing may follow the digest. The encoding is canonical: equal states produce equal bytes, so replicas
 //! can be compared by their snapshots. The digest detects any single changed byte, since that always changes
@@ -40,34 +38,24 @@
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_coord_api::{
-    MESSAGING_FORMAT, REVISED_MESSAGING_FORMAT,
-    pb::{command::ForcedRecovery, messaging::Record},
-};
+use quorate_coord_api::pb::{command::ForcedRecovery, messaging::Record};
 use quorate_core::{Frozen, Sink, Source, StateError};
 
 use super::{
-    LOSSLESS_MESSAGING, Machine,
+    Machine,
     alarm::Alarms,
     auth::Auth,
     hash::Hasher,
     lease::Leases,
+    legacy::{self, OLDEST_SNAPSHOT},
     members::Members,
     store::{self, Store, Stored, Version, Versions},
 };
 
 const MAGIC: &[u8; 8] = b"QRTCOORD";
 
-/// The format of a state that has neither queues, streams or access keys, nor cluster version 7. A state is written in
-/// the oldest format that can hold it, so every member can read it. Every format from 1 can be read.
-pub const SNAPSHOT_FORMAT: u32 = 2;
-
-/// The format of a state whose members include standbys or new voters. It always has a messaging section. The two
-/// before it are numbered like the cluster versions whose records they hold.
-const STANDBY_FORMAT: u32 = 5;
-
-/// The format of every state from cluster version 7. It always has a messaging section.
-const NEWEST_FORMAT: u32 = 6;
+/// The format that this release writes.
+pub const SNAPSHOT_FORMAT: u32 = 6;
 
 /// Target size of the chunks passed to the sink. Small fields are buffered up to this size, and large values
 /// are split at it.
@@ -75,12 +63,13 @@ const CHUNK: usize = 64 << 10;
 
 /// An error reading a snapshot. The state machine is unchanged.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum RestoreError {
     /// The data does not start with the snapshot magic.
     #[error("not a key-value store snapshot: it does not start with \"QRTCOORD\"")]
     Magic,
     /// The snapshot's format is unsupported.
-    #[error("unsupported snapshot format {0}: this release supports 1 to {NEWEST_FORMAT}")]
+    #[error("unsupported snapshot format {0}: this release supports {OLDEST_SNAPSHOT} to {SNAPSHOT_FORMAT}")]
     Version(u32),
     /// The data ends early.
     #[error("the snapshot is truncated after {at} bytes")]
@@ -116,11 +105,10 @@ pub enum RestoreError {
 }
 
 impl Frozen for Machine {
-    /// Writes the state in the oldest format that can hold it: see [`SNAPSHOT_FORMAT`].
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
         let mut out = Writer { out, chunk: Vec::with_capacity(2 * CHUNK) };
         out.bytes(MAGIC)?;
-        out.number(self.snapshot_format().to_le_bytes())?;
+        out.number(SNAPSHOT_FORMAT.to_le_bytes())?;
         out.number(self.revision().to_le_bytes())?;
         out.number(self.compacted().to_le_bytes())?;
         out.number((self.store.len() as u64).to_le_bytes())?;
@@ -190,7 +178,7 @@ impl SnapshotHead {
             return Err(RestoreError::Magic);
         }
         let format = u32::from_le_bytes(input.array()?);
-        if !(1..=NEWEST_FORMAT).contains(&format) {
+        if !(OLDEST_SNAPSHOT..=SNAPSHOT_FORMAT).contains(&format) {
             return Err(RestoreError::Version(format));
         }
         let (revision, compacted) = (input.signed()?, input.signed()?);
@@ -242,22 +230,16 @@ impl Machine {
         }
         recoveries.iter().for_each(|(bytes, _)| hasher.bytes(bytes));
         machine.recoveries = recoveries.into_iter().map(|(_, recovery)| recovery).collect();
-        if head.format >= 2 {
-            machine.leases = input.part(&mut hasher, Leases::of_state, "invalid lease")?;
-            machine.members = input.part(&mut hasher, Members::of_list, "invalid member")?;
-            machine.alarms = input.part(&mut hasher, Alarms::of_state, "invalid alarm")?;
-            machine.auth = input.part(&mut hasher, Auth::of_state, "invalid user or role")?;
-        }
-        if head.format >= 3 {
+        machine.leases = input.part(&mut hasher, Leases::of_state, "invalid lease")?;
+        machine.members = input.part(&mut hasher, Members::of_list, "invalid member")?;
+        machine.alarms = input.part(&mut hasher, Alarms::of_state, "invalid alarm")?;
+        machine.auth = input.part(&mut hasher, Auth::of_state, "invalid user or role")?;
+        if legacy::has_messaging_section(head.format) {
             let mut restore = |record: &Record| match record.record {
                 Some(_) => machine.messaging.restore(record).map(|()| true),
                 None => Some(false),
             };
             while input.part(&mut hasher, &mut restore, "invalid queue, stream or access key")? {}
-            let may_be_empty = head.format >= STANDBY_FORMAT;
-            input.check(may_be_empty || !machine.messaging.is_unused(), "the messaging section is empty")?;
-            input
-                .check(head.format == machine.snapshot_format(), "the format is not the cluster version's")?;
         }
         for (lease, key) in bound {
             input.check(machine.leases.has(lease), "a key is attached to a missing lease")?;
@@ -271,26 +253,9 @@ impl Machine {
         Ok(machine)
     }
 
-    fn snapshot_format(&self) -> u32 {
-        if self.version() >= LOSSLESS_MESSAGING {
-            NEWEST_FORMAT
-        } else if self.members.list().has_marks() {
-            STANDBY_FORMAT
-        } else if self.messaging.is_unused() {
-            SNAPSHOT_FORMAT
-        } else {
-            self.version().clamp(MESSAGING_FORMAT, REVISED_MESSAGING_FORMAT)
-        }
-    }
-
-    /// Encodes the messaging section, if the state has one.
+    /// Encodes the messaging section.
     pub(super) fn messaging_records(&self) -> impl Iterator<Item = Vec<u8>> {
-        let records = || self.messaging.records().chain([Record::default()]);
-        (self.snapshot_format() > SNAPSHOT_FORMAT)
-            .then(records)
-            .into_iter()
-            .flatten()
-            .map(|record| record.encode_to_vec())
+        self.messaging.records().chain([Record::default()]).map(|record| record.encode_to_vec())
     }
 
     /// Encodes the leases, members, alarms and auth state.
@@ -465,11 +430,7 @@ impl<'a> Reader<'a> {
         let mut before: Option<(i64, u32)> = None;
         for _ in 0..count {
             let modified = self.signed()?;
-            let order = match (head.format, before) {
-                (1, Some((same, order))) if same == modified => order.saturating_add(1),
-                (1, _) => 0,
-                _ => self.count()?,
-            };
+            let order = self.count()?;
             let within = (2..=head.revision).contains(&modified) && before < Some((modified, order));
             self.check(within, "a version's revision is out of order or out of range")?;
             before = Some((modified, order));
@@ -486,9 +447,7 @@ impl<'a> Reader<'a> {
             };
             let version = Version { key, modified, order, stored };
             version.hash(hasher);
-            if head.format >= 2 {
-                hasher.number(order.into());
-            }
+            hasher.number(order.into());
             let record = store::Record::new(&version);
             match &mut versions {
                 Some(versions) => versions.push(record),

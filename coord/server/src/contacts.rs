@@ -22,7 +22,7 @@ pub(super) fn write(status: &NodeStatus, transport: Option<&QuicTransport>, meta
     }
 }
 
-/// Returns what a node has reported. etcd and earlier releases report nothing.
+/// Returns what a node has reported. etcd reports nothing.
 pub fn read(metadata: &MetadataMap) -> Option<Vec<u64>> {
     let ids = metadata.get(METADATA)?.to_str().ok()?.split(',');
     Some(ids.filter_map(|id| id.parse().ok()).collect())

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Status, metadata::MetadataMap};
 
 use super::{
-    Cluster, Limits, Serving,
+    Cluster, Hosts, Limits, Options,
     auth::caller::{Authenticator, Caller},
     expiry::Expiries,
     messaging::Messaging,
@@ -131,8 +131,8 @@ impl Context {
     pub(super) fn new(
         node: Node<Machine>,
         cluster: Cluster,
-        limits: Limits,
-        Serving {
+        Options {
+            limits,
             token_lifetime,
             watch_progress,
             expiries,
@@ -140,14 +140,18 @@ impl Context {
             archive,
             message_quota,
             service_prefix,
-            hosts,
+            mut allowed_hosts,
             allow_anonymous,
             transport,
             survey,
             ..
-        }: Serving,
+        }: Options,
         stopping: CancellationToken,
     ) -> Self {
+        let own = cluster.members.iter().filter(|member| member.id == node.id().0);
+        allowed_hosts.extend(own.flat_map(|own| own.client_urls.iter().chain(&own.peer_urls)).cloned());
+        let hosts = Hosts::new(&allowed_hosts);
+
         let [requests, snapshots] =
             [limits.requests, limits.snapshots].map(|most| Arc::new(Semaphore::new(most)));
         let (watches, renewals) = (Watches::start(node.clone(), &limits), Renewals::start(node.clone()));
@@ -393,10 +397,10 @@ pub(super) async fn lone_node(machine: Machine) -> Node<Machine> {
 impl Context {
     /// Returns the context of a single-node cluster that serves any caller.
     pub(super) async fn alone() -> Self {
-        let serving = Serving { allow_anonymous: true, ..Serving::default() };
+        let options = Options { allow_anonymous: true, ..Options::new(Vec::new()) };
         let node = lone_node(Machine::new()).await;
         let cluster = Cluster { id: 1, members: vec![], quota_bytes: u64::MAX };
-        Self::new(node, cluster, Limits::default(), serving, CancellationToken::new())
+        Self::new(node, cluster, options, CancellationToken::new())
     }
 }
 

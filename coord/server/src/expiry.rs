@@ -89,7 +89,7 @@ impl Expiries {
         }
     }
 
-    /// Returns what a node has reported. etcd and earlier releases report nothing.
+    /// Returns what a node has reported. etcd reports nothing.
     pub fn read(metadata: &MetadataMap) -> Vec<(Purpose, i64)> {
         let values = metadata.get_all(METADATA).into_iter().filter_map(|value| {
             let (name, time) = value.to_str().ok()?.split_once('=')?;

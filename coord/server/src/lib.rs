@@ -32,6 +32,7 @@ pub mod upkeep;
 
 use std::{
     future::Future,
+    mem,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -110,13 +111,12 @@ pub const MAX_STREAMS: u32 = 1_000;
 /// The default for [`Cluster::quota_bytes`]: 2 GiB, as in etcd.
 pub const QUOTA_BYTES: u64 = 2 << 30;
 
-/// The default for [`Serving::watch_progress`], as in etcd.
+/// The default for [`Options::watch_progress`], as in etcd.
 const WATCH_PROGRESS: Duration = Duration::from_secs(600);
 
-/// Makes a node send a forwarded write again after a reconnect or an election. Its ticket is a protobuf field of 16 bytes
-/// with the number 2047, which every release ignores.
+/// Makes a node send a forwarded write again after a reconnect or an election.
 #[doc(hidden)]
-pub const RESEND: Resend = Resend::WithTicket(&[0xfa, 0x7f, 16]);
+pub const RESEND: Resend = Resend::WithTicket(quorate_coord_machine::Command::TICKET_PREFIX);
 
 /// A node's static configuration of its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -153,11 +153,12 @@ pub enum ServeError {
     Limits(#[from] LimitsError),
 }
 
-/// Server options. The default has no TLS, and serves other machines only once authentication is enabled.
-#[derive(Clone, Debug, Default)]
+/// Where and how to [`serve`]. By default, other machines are served only once authentication is enabled.
+#[derive(Debug)]
+#[non_exhaustive]
 pub struct Options {
-    /// The server certificate and client verification, if TLS is enabled.
-    pub tls: Option<Tls>,
+    /// Where clients connect. Each has its own TLS settings.
+    pub listeners: Vec<Listener>,
     /// The source of `/metrics`. Without it, that page does not exist.
     pub metrics: Option<Page>,
     /// Limits on the resources that clients may use.
@@ -166,113 +167,81 @@ pub struct Options {
     pub allow_anonymous: bool,
     /// Host names that HTTP requests may use besides those in the member's URLs, or `*` for any.
     pub allowed_hosts: Vec<String>,
-}
-
-/// How the `quorate` program serves.
-#[derive(Debug)]
-pub struct Serving {
-    token_lifetime: Duration,
+    /// How long an unused token stays valid.
+    pub token_lifetime: Duration,
     /// The interval of progress notifications for idle watches that request them.
-    watch_progress: Duration,
+    pub watch_progress: Duration,
+    /// The size of queues and streams at which new messages are refused.
+    pub message_quota: u64,
+    /// Reads the peers' clocks. Without it, the node trusts its own.
+    #[doc(hidden)]
+    pub survey: Option<Survey>,
+
+    // Only the `quorate` program sets these.
     expiries: Expiries,
     backups: Option<watch::Receiver<backup::Progress>>,
     archive: Weak<Uploader>,
     monitor: Monitor,
-    message_quota: u64,
     service_prefix: Arc<str>,
     protocols: Protocols,
-    hosts: Hosts,
-    allow_anonymous: bool,
     /// The peer transport, which knows whom a follower is connected to.
     transport: Option<Arc<QuicTransport>>,
-    /// Reads the peers' clocks.
-    survey: Option<Survey>,
 }
 
-impl Default for Serving {
-    fn default() -> Self {
+impl Options {
+    /// Returns the defaults.
+    #[must_use]
+    pub fn new(listeners: Vec<Listener>) -> Self {
         Self {
+            listeners,
+            metrics: None,
+            limits: Limits::default(),
+            allow_anonymous: false,
+            allowed_hosts: Vec::new(),
             token_lifetime: TOKEN_LIFETIME,
             watch_progress: WATCH_PROGRESS,
+            message_quota: MESSAGE_QUOTA_BYTES,
+            survey: None,
             expiries: Expiries::default(),
             backups: None,
             archive: Weak::new(),
             monitor: Monitor::default(),
-            message_quota: MESSAGE_QUOTA_BYTES,
             service_prefix: SERVICE_PREFIX.into(),
             protocols: Protocols::default(),
-            hosts: Hosts::default(),
-            allow_anonymous: false,
             transport: None,
-            survey: None,
         }
     }
 }
 
-impl Serving {
-    /// Returns the settings that a simulation varies.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn simulated(
-        survey: Survey,
-        token_lifetime: Duration,
-        watch_progress: Duration,
-        message_quota: u64,
-    ) -> Self {
-        Self { token_lifetime, watch_progress, message_quota, survey: Some(survey), ..Self::default() }
+/// The defaults, without TLS.
+impl From<TcpListener> for Options {
+    fn from(listener: TcpListener) -> Self {
+        Self::new(vec![Listener::Tcp(listener, None)])
     }
 }
 
-/// Like [`serve_with`], with default options and therefore without TLS.
-///
-/// # Errors
-/// Fails if the server cannot be set up.
-pub async fn serve(
-    node: Node<Machine>,
-    cluster: Cluster,
-    listener: TcpListener,
-    shutdown: impl Future<Output = ()> + Send,
-) -> Result<(), ServeError> {
-    serve_with(node, cluster, listener, Options::default(), shutdown).await
-}
-
-/// Serves clients on `listener` until `shutdown` resolves, then waits up to 2 s for in-flight requests.
+/// Serves clients until `shutdown` resolves, then waits up to 2 s for in-flight requests. `options` may be just a
+/// listener.
 ///
 /// # Errors
 /// Fails if a limit is out of range or the server cannot be set up.
-pub async fn serve_with(
+pub async fn serve(
     node: Node<Machine>,
     cluster: Cluster,
-    listener: TcpListener,
-    options: Options,
+    options: impl Into<Options>,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
-    let Options { tls, metrics, limits, allow_anonymous, mut allowed_hosts } = options;
-    let listeners = vec![Listener::Tcp(listener, tls)];
-    let own = cluster.members.iter().filter(|member| member.id == node.id().0);
-    allowed_hosts.extend(own.flat_map(|own| own.client_urls.iter().chain(&own.peer_urls)).cloned());
-    let settings = Serving { hosts: Hosts::new(&allowed_hosts), allow_anonymous, ..Serving::default() };
-    serve_on(node, cluster, listeners, metrics, limits, settings, shutdown).await
-}
-
-#[doc(hidden)]
-pub async fn serve_on(
-    node: Node<Machine>,
-    cluster: Cluster,
-    listeners: Vec<Listener>,
-    metrics: Option<Page>,
-    limits: Limits,
-    mut settings: Serving,
-    shutdown: impl Future<Output = ()> + Send,
-) -> Result<(), ServeError> {
+    let mut options: Options = options.into();
+    let (listeners, metrics, limits) =
+        (mem::take(&mut options.listeners), options.metrics.take(), options.limits);
     limits.check()?;
     gauge!(names::QUOTA_BYTES.name, "node" => node.id().0.to_string()).set(cluster.quota_bytes as f64);
     gauge!(names::MESSAGE_QUOTA_BYTES.name, "node" => node.id().0.to_string())
-        .set(settings.message_quota as f64);
+        .set(options.message_quota as f64);
     let stopping = CancellationToken::new();
     let stop_on_drop = stopping.clone().drop_guard();
-    let (monitor, protocols) = (settings.monitor.clone(), std::mem::take(&mut settings.protocols));
-    let context = Context::new(node, cluster, limits, settings, stopping);
+    let (monitor, protocols) = (options.monitor.clone(), mem::take(&mut options.protocols));
+    let context = Context::new(node, cluster, options, stopping);
     let clock = tokio::spawn(clock::run(context.clone()));
     let waiters = tokio::spawn(context.messaging.waiters.clone().run(context.node.clone()));
     let protocols = protocols.serve(&context);

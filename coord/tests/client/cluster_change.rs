@@ -6,7 +6,7 @@ use quorate_coord::{
     client::{Claim, Error, Watch},
     machine::Machine,
     pb::etcdserverpb::LeaseGrantRequest,
-    server::{Cluster, Options},
+    server::Cluster,
 };
 use quorate_core::{Membership, NodeId};
 use quorate_runtime_tokio::{MemoryStore, Node};
@@ -15,7 +15,7 @@ use tokio::{io::AsyncReadExt as _, net::TcpListener, process::Command};
 use crate::{
     common::{free_ports, quorate},
     lock::waiting,
-    server::{LONG, Served, within},
+    server::{LONG, Served, Setup, within},
     support::client,
 };
 
@@ -24,7 +24,7 @@ async fn serve(port: u16, id: u64, machine: Machine) -> Served {
     let node = Node::builder(NodeId(1)).store(store).start(machine).await.unwrap();
     let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
     let cluster = Cluster { id, members: vec![], quota_bytes: u64::MAX };
-    Served::start_at(listener, node, cluster, Options::default())
+    Served::start_at(listener, node, cluster, Setup::default())
 }
 
 /// Replaces cluster 1 with cluster 2. All keys and leases survive, so only the id reveals the change.

@@ -147,7 +147,7 @@ async fn a_watch_fails_over_when_its_node_hangs(cluster: &Cluster) {
 async fn watches_fail_over_from_a_node_at_its_watch_limit() {
     let served = server::alone().await;
     // Another port, with room for a stream and one watch on it.
-    let mut options = serving::Options::default();
+    let mut options = server::Setup::default();
     options.limits.watches = 2;
     let cluster = serving::Cluster { id: CLUSTER_ID, members: vec![], quota_bytes: QUOTA_BYTES };
     let full = Served::start(served.node.clone(), cluster, options).await;

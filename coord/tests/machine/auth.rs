@@ -102,7 +102,7 @@ pub(crate) fn ask(machine: &mut Machine, user: &str, command: Command) -> Result
 
 /// Users `root`, and `alice` with the role `r`, who may read `r` to `s` and `b`, and write `w` to `x` and `b`.
 fn guarded() -> Machine {
-    let mut machine = Machine::new();
+    let mut machine = crate::support::started();
     for change in [
         add_user("root"),
         grant_role("root", "root"),
@@ -123,7 +123,7 @@ fn guarded() -> Machine {
 #[test]
 fn auth_changes_match_etcd() {
     use AuthError::*;
-    let mut machine = Machine::new();
+    let mut machine = crate::support::started();
     assert_eq!(machine.auth_revision(), 1);
     for (change, error, counts) in [
         (enable(), Some(RootUserNotExist), false),
@@ -201,7 +201,7 @@ fn auth_changes_match_etcd() {
 
 #[test]
 fn access_is_unrestricted_while_auth_is_disabled() {
-    let mut machine = Machine::new();
+    let mut machine = crate::support::started();
     ask(&mut machine, "", Command::Put(put("a", "1"))).unwrap();
     assert_eq!(machine.may_read(&Author::default(), b"a", b"\0"), Ok(()));
     let mut machine = guarded();
@@ -419,7 +419,7 @@ proptest! {
         granted in vec((a_range(), 0..3_i32, 0..3_usize), 0..8),
         asked in a_range(),
     ) {
-        let mut machine = Machine::new();
+        let mut machine = crate::support::started();
         let roles = ["p", "q", "r"];
         for change in [add_user("root"), grant_role("root", "root"), add_user("u")] {
             ask(&mut machine, "", command(change)).unwrap();
@@ -461,7 +461,7 @@ proptest! {
     /// A restored machine equals the original, and applies later changes alike.
     #[test]
     fn users_survive_a_snapshot(changes in vec(a_change(), 0..40), more in vec(a_change(), 0..10)) {
-        let mut machine = Machine::new();
+        let mut machine = crate::support::started();
         changes.into_iter().for_each(|change| drop(ask(&mut machine, "root", command(change))));
         let mut other = Machine::read_snapshot(&mut &snapshot(&machine)[..]).unwrap();
         for change in more {
@@ -496,11 +496,11 @@ fn a_change() -> impl Strategy<Value = Change> {
 #[test]
 fn rejects_snapshots_with_invalid_users_or_roles() {
     let empty = snapshot(&Machine::new());
-    // The length of this part, which is empty, and the digest.
-    let before = &empty[..empty.len() - 12];
+    // The length of this part, which is empty, and then the queues and streams, and the digest.
+    let (before, after) = (&empty[..empty.len() - 24], &empty[empty.len() - 20..empty.len() - 8]);
     let read = |state: &AuthState| {
         let part = state.encode_to_vec();
-        let bytes = [before, &(part.len() as u32).to_le_bytes(), &part, &[0; 8]].concat();
+        let bytes = [before, &(part.len() as u32).to_le_bytes(), &part, after, &[0; 8]].concat();
         Machine::read_snapshot(&mut &bytes[..]).unwrap_err()
     };
     let user = |name: &str, roles: &[&str]| UserState {

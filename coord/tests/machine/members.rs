@@ -5,7 +5,7 @@ use bytes::Bytes;
 use proptest::{collection::vec, prelude::*};
 use prost::Message as _;
 use quorate_coord::{
-    machine::{Command, FIRST_VERSION, KvError, Machine, NEWEST_VERSION, Response},
+    machine::{Command, KvError, Machine, NEWEST_VERSION, OLDEST_VERSION, Response},
     pb::command::{
         self, CommandError, LeaseRenewal, MemberRecord, MembersChange, MembersReply, MembershipWish,
         RaftMembers, Tick, WishEnded, command::Op, members_change::Change, membership_wish::Kind,
@@ -16,7 +16,10 @@ use quorate_core::{
     ChangeOp, Entry, EntryKind, Index, LogId, Membership, MembershipChange, NodeId, StateMachine as _, Term,
 };
 
-use crate::support::{put, snapshot};
+use crate::{
+    queues::Replica,
+    support::{put, snapshot},
+};
 
 const CLUSTER: u64 = 0xc1;
 
@@ -31,7 +34,7 @@ impl Log {
     /// Begins as every log does: with who there is.
     fn of(voters: u64) -> Self {
         let raft = Membership::of_voters((1..=voters).map(NodeId));
-        let mut log = Self { machine: Machine::new(), last: 0, raft };
+        let mut log = Self { machine: Machine::of_release(NEWEST_VERSION + 9), last: 0, raft };
         log.commit_membership();
         log
     }
@@ -66,7 +69,12 @@ impl Log {
     }
 
     fn change_in(&mut self, cluster: u64, term: u64, change: Change) -> Result<MembersReply, KvError> {
-        let command = Command::Members(MembersChange { cluster, term, change: Some(change) });
+        let command = Command::Members(MembersChange {
+            cluster,
+            term,
+            change: Some(change),
+            ..MembersChange::default()
+        });
         self.last += 1;
         let id = LogId::new(Term(1), Index(self.last));
         let reply = self.machine.apply(&Entry { id, kind: EntryKind::Command, payload: command.encode() });
@@ -180,15 +188,6 @@ fn a_refusal_needs_the_current_term_and_consumes_the_member_id() {
 }
 
 #[test]
-fn learners_are_replaced_in_one_change_only_once_all_members_are_upgraded() {
-    let mut log = Log::told(2);
-    for (id, version, expected) in [(1, 3, false), (2, 5, false), (1, 5, true)] {
-        log.change(Change::Record(record(id, "", version))).unwrap();
-        assert_eq!(quorate::members::Registry::can_replace_learner(&log.machine), expected);
-    }
-}
-
-#[test]
 fn only_recent_membership_outcomes_are_kept() {
     let mut log = Log::told(1);
     for n in 0..40 {
@@ -205,10 +204,10 @@ fn only_recent_membership_outcomes_are_kept() {
 fn the_members_of_another_cluster_are_forgotten() {
     let mut log = Log::told(3);
     for id in 1..=3 {
-        log.change(Change::Record(record(id, &format!("quic://{id}:1"), 4))).unwrap();
+        log.change(Change::Record(record(id, &format!("quic://{id}:1"), 9))).unwrap();
     }
     log.wish(Kind::Remove, 3, &[]).unwrap();
-    assert_eq!(log.machine.version(), 4);
+    assert_eq!(log.machine.version(), 9);
     // A backup was restored: the log goes on, with other members, and none of them is told of.
     log.raft = Membership::of_voters([1, 2].map(NodeId));
     assert_eq!(log.change_in(9, 0, Change::Record(record(1, "quic://x:1", 2))), Err(KvError::MembersBusy));
@@ -217,7 +216,7 @@ fn the_members_of_another_cluster_are_forgotten() {
     assert_eq!((members.cluster, members.next_id, members.wish.as_ref()), (9, 3, None));
     let known: Vec<MemberRecord> = [1, 2].map(|id| MemberRecord { id, ..MemberRecord::default() }).into();
     assert_eq!(members.members, known);
-    assert_eq!(log.machine.version(), 4, "the state may have what needs it");
+    assert_eq!(log.machine.version(), 9, "the state may have what needs it");
 }
 
 #[test]
@@ -236,16 +235,16 @@ fn the_cluster_version_is_the_minimum_and_never_decreases() {
         log.change(Change::Record(record(id, "", format))).unwrap();
         log.machine.version()
     };
-    assert_eq!(log.machine.version(), FIRST_VERSION);
-    assert_eq!(tell(&mut log, 1, 5), FIRST_VERSION, "the other one has said nothing yet");
-    assert_eq!(tell(&mut log, 2, 4), 4);
-    assert_eq!(tell(&mut log, 2, 2), 4);
-    assert_eq!(tell(&mut log, 2, 7), 5);
+    assert_eq!(log.machine.version(), OLDEST_VERSION);
+    assert_eq!(tell(&mut log, 1, 10), OLDEST_VERSION, "the other one has said nothing yet");
+    assert_eq!(tell(&mut log, 2, 9), 9);
+    assert_eq!(tell(&mut log, 2, 7), 9);
+    assert_eq!(tell(&mut log, 2, 12), 10);
     log.raft(&[ChangeOp::AddLearner(NodeId(3))]);
-    assert_eq!(tell(&mut log, 1, 7), 5, "the new one has said nothing yet");
+    assert_eq!(tell(&mut log, 1, 12), 10, "the new one has said nothing yet");
     // Who leaves holds nobody up any more.
     log.raft(&[ChangeOp::Remove(NodeId(3))]);
-    assert_eq!(log.machine.version(), 7);
+    assert_eq!(log.machine.version(), 12);
 }
 
 #[test]
@@ -254,33 +253,33 @@ fn an_absent_standby_holds_up_no_version_and_survives_a_snapshot() {
     const ABSENT: i32 = 7;
     let mut log = Log::told(2);
     for id in [1, 2] {
-        log.change(Change::Record(record(id, "", 5))).unwrap();
+        log.change(Change::Record(record(id, "", 8))).unwrap();
     }
     log.raft(&[ChangeOp::AddLearner(NodeId(3))]);
     for id in [1, 2] {
-        log.change(Change::Record(record(id, "", NEWEST_VERSION))).unwrap();
+        log.change(Change::Record(record(id, "", 9))).unwrap();
     }
 
-    for (kind, version) in [(STAND_BY, 5), (ABSENT, NEWEST_VERSION)] {
+    for (kind, version) in [(STAND_BY, 8), (ABSENT, 9)] {
         log.change(Change::Wish(MembershipWish { kind, id: 3, ..MembershipWish::default() })).unwrap();
         assert_eq!(log.machine.version(), version);
-        assert_eq!(Machine::read_snapshot(&mut &snapshot(&log.machine)[..]).unwrap(), log.machine);
+        let mut restored = Machine::of_release(9);
+        restored.restore(&mut &snapshot(&log.machine)[..]).unwrap();
+        assert_eq!(restored, log.machine);
     }
 }
 
 /// Returns a cluster of this version in which leases 1 to 1,200, with one key each, have just expired.
 fn after_mass_expiry(version: u32) -> Machine {
-    let mut log = Log::told(1);
-    log.change(Change::Record(record(1, "", version))).unwrap();
-    let mut machine = log.machine;
+    let mut replica = Replica::at_version(version, &[]);
     for id in 1..=1_200 {
-        machine.apply_command(Command::LeaseGrant(LeaseGrantRequest { id, ttl: 2 }));
-        machine.apply_command(Command::Put(PutRequest { lease: id, ..put(&id.to_string(), "") }));
+        replica.apply(Command::LeaseGrant(LeaseGrantRequest { id, ttl: 2 }));
+        replica.apply(Command::Put(PutRequest { lease: id, ..put(&id.to_string(), "") }));
     }
     for (from, to) in [(0, 1), (1, 2), (2, 2_002)] {
-        machine.apply_command(Command::Tick(Tick { from, to }));
+        replica.apply(Command::Tick(Tick { from, to }));
     }
-    machine
+    replica.machine
 }
 
 #[test]
@@ -310,7 +309,7 @@ fn from_version_3_leases_end_in_steps_that_survive_a_snapshot() {
 /// A write of a format that only later releases know.
 fn write(format: u32, n: u32) -> Bytes {
     let op = Some(Op::Put(put(&format!("{}", n % 7), &n.to_string())));
-    command::Command { version: format, op, author: None }.encode_to_vec().into()
+    command::Command { version: format, op, ..Default::default() }.encode_to_vec().into()
 }
 
 proptest! {
@@ -318,15 +317,15 @@ proptest! {
     #[test]
     fn replicas_of_two_releases_never_differ(steps in vec((0_u32..6, 1_u64..=3, any::<u32>()), 0..60)) {
         let raft = Membership::of_voters((1..=3).map(NodeId));
-        let next = FIRST_VERSION + 1;
+        let next = OLDEST_VERSION + 1;
         // A node of the older release is started anew as the newer one when it has to be.
-        let mut replicas = [Machine::of_release(next), Machine::of_release(FIRST_VERSION), Machine::of_release(FIRST_VERSION)];
-        let mut knows = [next, FIRST_VERSION, FIRST_VERSION];
+        let mut replicas = [Machine::of_release(next), Machine::of_release(OLDEST_VERSION), Machine::of_release(OLDEST_VERSION)];
+        let mut knows = [next, OLDEST_VERSION, OLDEST_VERSION];
         let begin = LogId::new(Term(1), Index(1));
         replicas.iter_mut().for_each(|replica| replica.membership(begin, &raft));
         let told = Change::Raft(RaftMembers::of(Index(1), &raft));
         let members = |change| {
-            Command::Members(MembersChange { cluster: CLUSTER, term: 0, change: Some(change) }).encode()
+            Command::Members(MembersChange { cluster: CLUSTER, term: 0, change: Some(change), ..MembersChange::default() }).encode()
         };
         let mut log = vec![members(told)];
         for (what, node, n) in steps {
@@ -342,7 +341,7 @@ proptest! {
                 }
                 1 => log.push(members(Change::Record(record(node, "", knows[id])))),
                 2 | 3 => log.push(write(next, n)),
-                _ => log.push(write(FIRST_VERSION, n)),
+                _ => log.push(write(OLDEST_VERSION, n)),
             }
             for payload in log.drain(..) {
                 let id = LogId::new(Term(1), Index(2));
@@ -367,22 +366,19 @@ fn a_newer_command_applies_once_all_members_support_it() {
     let mut log = Log::told(1);
     let apply = |log: &mut Log, n| {
         let id = LogId::new(Term(1), Index(9));
-        log.machine.apply(&Entry { id, kind: EntryKind::Command, payload: write(3, n) }).result
+        log.machine.apply(&Entry { id, kind: EntryKind::Command, payload: write(8, n) }).result
     };
-    let refused = "a command of format 3 can't be applied: all members know 1 to 2";
-    assert_eq!(apply(&mut log, 1), Err(KvError::BadCommand(refused.into())));
-    log.machine = Machine::of_release(3);
-    log.commit_membership();
-    log.change(log.tell()).unwrap();
+    let refused = "a command of format 8 can't be applied: all members know 1 to 7";
     assert_eq!(apply(&mut log, 1), Err(KvError::BadCommand(refused.into())), "though it knows the format");
-    assert_eq!((log.machine.admits(2), log.machine.admits(3)), (Ok(()), Err(KvError::NotCapable)));
-    log.change(Change::Record(record(1, "", 3))).unwrap();
-    assert!(apply(&mut log, 1).is_ok() && log.machine.admits(3).is_ok());
+    log.change(Change::Record(record(1, "", 8))).unwrap();
+    assert!(apply(&mut log, 1).is_ok());
 }
 
 #[test]
 fn an_older_release_stops_at_an_unsupported_cluster_version() {
-    let mut log = Log::told(1);
+    let mut log = Log { machine: Machine::new(), ..Log::of(1) };
+    log.commit_membership();
+    log.change(log.tell()).unwrap();
     log.change(Change::Record(record(1, "", 9))).unwrap();
     let why = log.machine.flush().unwrap_err().to_string();
     assert_eq!(log.machine.apply_error().unwrap().to_string(), why);

@@ -260,7 +260,7 @@ impl Model {
                 }
                 return Ok(Response::Ticked);
             }
-            Command::Alarm(_) | Command::Members(_) | Command::Auth(_) => panic!("not generated"),
+            _ => panic!("not generated"),
         };
         if changed {
             self.states.push(now);

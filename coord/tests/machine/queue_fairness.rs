@@ -1,17 +1,12 @@
 //! What keeps one job or producer from hurting the others, and how cluster version 3 differs in that.
 
-use quorate_coord::{
-    machine::KvError,
-    pb::messaging::{
-        Acknowledge, Empty, ExecuteRequest, Peek, QueueChange, QueueMessage, QueueSettings, Receive, Redrive,
-        failure::Code, outcome::Result as Done, queue_operation::Action,
-    },
+use quorate_coord::pb::messaging::{
+    Acknowledge, Empty, Peek, QueueChange, QueueMessage, QueueSettings, Receive, Redrive, failure::Code,
+    outcome::Result as Done, queue_operation::Action,
 };
 use quorate_core::StateMachine as _;
 
-use crate::queues::{
-    Replica, acknowledge, bodies, create, dead_letters_to, hide, on, ordered, plain, request, send,
-};
+use crate::queues::{Replica, acknowledge, bodies, dead_letters_to, hide, on, ordered, plain, request, send};
 
 /// Returns a replica whose queue has these messages.
 fn holding(version: u32, queue: &str, all: &[&str]) -> Replica {
@@ -244,32 +239,4 @@ fn a_purged_or_deleted_backlog_is_freed_in_steps() {
         }
         assert!(steps >= 10, "{steps}");
     }
-}
-
-/// A replica of 0.1.1 would ignore the new fields, so all must refuse them alike.
-#[test]
-fn new_options_need_cluster_version_4() {
-    let mut replica = holding(3, "q", &["a1"]);
-    let held = replica.receive("q", 1, 30).remove(0);
-    let arn = QueueChange { dead_letter_arn: "arn".into(), ..QueueChange::default() };
-    let attempt = Receive { attempt: 1, ..Receive::default() };
-    let actions = [
-        create(limit(1)),
-        Action::Update(arn),
-        Action::Receive(attempt),
-        Action::Peek(Peek::default()),
-        delete(&held),
-    ];
-    let whole = ExecuteRequest { refuse_whole: true, ..request([]) };
-    let requests =
-        Vec::from_iter(actions.map(|action| request([on("q", action)])).into_iter().chain([whole]));
-    for request in &requests {
-        let why = "a command of format 4 can't be applied: all members know 1 to 3";
-        assert_eq!(replica.execute(request.clone()), Err(KvError::BadCommand(why.into())));
-    }
-    replica.upgrade(4);
-    for request in requests {
-        replica.execute(request).unwrap();
-    }
-    assert_eq!(replica.counts("q"), [0; 3]);
 }

@@ -2,7 +2,7 @@
 
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 use quorate_coord::{
-    machine::{Command, KvError, Machine, NEWEST_VERSION, SnapshotHead},
+    machine::{Command, KvError, Machine, NEWEST_VERSION, Reply},
     pb::{
         command::{Author, MemberRecord, MembersChange, RaftMembers, Tick, members_change::Change},
         messaging::{
@@ -15,7 +15,7 @@ use quorate_coord::{
 };
 use quorate_core::StateMachine as _;
 
-use crate::support::{bytes, entry, snapshot};
+use crate::support::{bytes, entry, entry_at, snapshot};
 
 #[derive(Clone)]
 pub(crate) struct Replica {
@@ -33,13 +33,18 @@ impl Replica {
         Self::at_version(NEWEST_VERSION, queues)
     }
 
+    /// Applies a command as a release of the cluster's version has stored it.
+    pub(crate) fn apply(&mut self, command: Command) -> Reply {
+        self.machine.apply(&entry_at(self.machine.version(), command.encode()))
+    }
+
     pub(crate) fn upgrade(&mut self, format: u32) {
         self.change_members(Change::Record(MemberRecord { id: 1, format, ..MemberRecord::default() }));
     }
 
     fn change_members(&mut self, change: Change) {
-        let change = MembersChange { cluster: 1, term: 0, change: Some(change) };
-        self.machine.apply_command(Command::Members(change)).result.unwrap();
+        let change = MembersChange { cluster: 1, change: Some(change), ..MembersChange::default() };
+        self.apply(Command::Members(change)).result.unwrap();
     }
 
     pub(crate) fn at_version(version: u32, queues: &[(&str, QueueSettings)]) -> Self {
@@ -57,15 +62,14 @@ impl Replica {
     }
 
     pub(crate) fn execute(&mut self, request: ExecuteRequest) -> Result<ExecuteResponse, KvError> {
-        let payload = request.into_command(self.author.clone(), 1_000 + self.machine.now(), self.quota);
-        let entry = entry(payload);
+        let payload = Command::messaging(request, 1_000 + self.machine.now(), self.quota)
+            .encode_as(self.author.clone());
+        let entry = entry_at(self.machine.version(), payload);
         let mut follower = self.machine.clone();
         follower.apply_unheard(&entry);
         let reply = self.machine.apply(&entry);
         assert!(follower == self.machine, "the state depends on whether a caller waits");
-        ExecuteResponse::from_reply(
-            quorate_coord::machine::Reply::try_from(bytes::Bytes::from(reply)).unwrap(),
-        )
+        ExecuteResponse::try_from(Reply::try_from(bytes::Bytes::from(reply)).unwrap())
     }
 
     pub(crate) fn run(&mut self, queue: &str, action: Action) -> Result<QueueResult, Code> {
@@ -95,7 +99,7 @@ impl Replica {
     pub(crate) fn tick(&mut self, count: u64, ms: u64) {
         for _ in 0..count {
             let from = self.machine.now();
-            self.machine.apply_command(Command::Tick(Tick { from, to: from + ms })).result.unwrap();
+            self.apply(Command::Tick(Tick { from, to: from + ms })).result.unwrap();
         }
     }
 
@@ -358,19 +362,35 @@ fn queues_are_listed_by_prefix_in_pages() {
 }
 
 #[test]
-fn queues_need_cluster_version_3_and_snapshots_have_the_oldest_format_that_fits() {
-    let mut old = Replica { machine: Machine::new(), ..Replica::new() };
-    let refused = old.execute(request([on("q", create(plain()))])).unwrap_err();
-    // A node of an earlier release gives the same reply.
-    assert_eq!(
-        refused,
-        KvError::BadCommand("a command of format 3 can't be applied: all members know 1 to 2".into())
-    );
-    assert!(old.machine == Machine::new());
-    let format = |replica: &Replica| SnapshotHead::read(&mut &replica.snapshot()[..]).unwrap().format;
-    let (unused, used) = (Replica::at_version(6, &[]), Replica::at_version(6, &[("q", plain())]));
-    let unrevised = Replica::at_version(3, &[("q", plain())]);
-    assert_eq!([&old, &unused, &unrevised, &used, &Replica::new()].map(format), [2, 2, 3, 4, 6]);
+fn a_new_cluster_has_queues_from_its_first_entry() {
+    let mut replica = Replica { machine: Machine::new(), ..Replica::new() };
+    let first = Command::messaging(request([on("q", create(plain()))]), 0, u64::MAX);
+    replica.machine.apply(&entry(first.encode())).result.unwrap();
+
+    assert_eq!(replica.machine.version(), NEWEST_VERSION);
+    assert_eq!(replica.counts("q"), [0, 0, 0]);
+}
+
+#[test]
+fn a_stored_command_of_format_4_keeps_its_request_and_its_author() {
+    use prost::Message as _;
+
+    let request = request([on("q", send("a"))]);
+    let author = Author { user: "ann".into(), ..Author::default() };
+    let mut stored = vec![0x08, 4];
+    prost::encoding::message::encode(30, &request, &mut stored);
+    prost::encoding::message::encode(31, &author, &mut stored);
+    prost::encoding::uint64::encode(32, &5, &mut stored);
+    prost::encoding::uint64::encode(33, &(request.encoded_len() as u64), &mut stored);
+
+    let quota = request.encoded_len() as u64;
+    let decoded = Command::decode_with_author(stored.into()).unwrap();
+    assert_eq!(decoded, (Command::messaging(request, 5, quota), Some(author)));
+}
+
+#[test]
+fn the_hashes_cover_queues() {
+    let (unused, used) = (Replica::new(), Replica::with(&[("q", plain())]));
     assert_ne!(unused.machine.state_hash(), used.machine.state_hash());
     assert_ne!(unused.machine.digest(), used.machine.digest());
 }

@@ -91,7 +91,7 @@ fn sample() -> Asked {
     let wish =
         MembershipWish { kind: Kind::Add.into(), peer_urls: vec!["quic://d:1".into()], ..Default::default() };
     for change in [told, Change::Wish(wish)] {
-        let change = MembersChange { cluster: 7, term: 0, change: Some(change) };
+        let change = MembersChange { cluster: 7, term: 0, change: Some(change), ..MembersChange::default() };
         asked.apply(Command::Members(change)).unwrap();
     }
     asked.apply(Command::Alarm(AlarmRequest { action: 1, member_id: 2, alarm: 1 })).unwrap();
@@ -186,7 +186,12 @@ fn every_truncation_and_every_flipped_bit_is_noticed() {
         for bit in 0..8 {
             let mut bad = good.clone();
             bad[at] ^= 1 << bit;
-            assert!(read(&bad).is_err(), "bit {bit} of byte {at} may not go unnoticed");
+            // Format 4 has the same layout, so that flip is harmless.
+            if (at, bit) == (8, 1) {
+                assert_eq!(read(&bad).unwrap(), read(&good).unwrap());
+            } else {
+                assert!(read(&bad).is_err(), "bit {bit} of byte {at} may not go unnoticed");
+            }
         }
     }
     let error = read(&[&good[..], b"\0"].concat()).unwrap_err();
@@ -199,33 +204,7 @@ fn an_unsupported_format_error_names_the_supported_range() {
     other[8..12].copy_from_slice(&7_u32.to_le_bytes());
     let error = read(&other).unwrap_err();
     assert!(matches!(error, RestoreError::Version(7)));
-    assert_eq!(error.to_string(), "unsupported snapshot format 7: this release supports 1 to 6");
-}
-
-/// Format 1 has no leases.
-#[test]
-fn the_first_format_is_read() {
-    let mut old = b"QRTCOORD\x01\0\0\0".to_vec();
-    let mut add = |bytes: &[u8]| old.extend_from_slice(bytes);
-    [3_i64, -1, 1].iter().for_each(|number| add(&number.to_le_bytes()));
-    add(&[0; 4]);
-    add(b"\x03\0\0\0key\x02\0\0\0");
-    add(&2_i64.to_le_bytes());
-    add(&[1]);
-    [2_i64, 1, 0].iter().for_each(|number| add(&number.to_le_bytes()));
-    add(b"\x01\0\0\0v");
-    add(&3_i64.to_le_bytes());
-    add(&[0]);
-    let digest = match read(&[&old[..], &[0; 8]].concat()) {
-        Err(RestoreError::Digest { found, .. }) => found,
-        other => panic!("{other:?}"),
-    };
-    // As it was computed then.
-    assert_eq!(digest, 0xfc4b_f6ac_8ea1_4b4f);
-    let mut same = Asked::default();
-    same.put("key", "v");
-    same.delete(delete("key", ""));
-    assert_eq!(read(&[&old[..], &digest.to_le_bytes()].concat()).unwrap(), same.0);
+    assert_eq!(error.to_string(), "unsupported snapshot format 7: this release supports 2 to 6");
 }
 
 #[test]
@@ -253,7 +232,7 @@ fn the_snapshot_bytes_match_the_documented_format() {
     asked.put("key", "v");
     asked.delete(delete("key", ""));
     asked.apply(Command::LeaseGrant(LeaseGrantRequest { id: 5, ttl: 20 })).unwrap();
-    let mut expected = b"QRTCOORD\x02\0\0\0".to_vec();
+    let mut expected = b"QRTCOORD\x06\0\0\0".to_vec();
     let mut add = |bytes: &[u8]| expected.extend_from_slice(bytes);
     [3_i64, -1, 1].iter().for_each(|number| add(&number.to_le_bytes()));
     add(&[0; 4]);
@@ -268,8 +247,14 @@ fn the_snapshot_bytes_match_the_documented_format() {
     let leases = LeasesState { now: 0, leases: vec![lease] }.encode_to_vec();
     add(&(leases.len() as u32).to_le_bytes());
     add(&leases);
-    // Neither members, nor alarms, nor users.
-    add(&[0; 12]);
+    let members = asked.0.members().encode_to_vec();
+    add(&(members.len() as u32).to_le_bytes());
+    add(&members);
+    // Neither alarms nor users.
+    add(&[0; 8]);
+    // The first record of the queues and streams, and their end.
+    add(&[4, 0, 0, 0, 10, 2, 8, 0]);
+    add(&[0; 4]);
     add(&asked.0.digest().to_le_bytes());
     assert_eq!(snapshot(&asked.0), expected);
 }
@@ -315,7 +300,7 @@ fn huge_declared_lengths_fail_as_truncation() {
 #[test]
 fn rejects_invalid_key_histories_with_the_reason() {
     let small = |key: &[&[u8]], versions: &[(i64, u8, [i64; 3])]| {
-        let mut bytes = b"QRTCOORD\x01\0\0\0".to_vec();
+        let mut bytes = b"QRTCOORD\x02\0\0\0".to_vec();
         numbers(&mut bytes, &[5, -1, key.len() as i64]);
         bytes.extend_from_slice(&[0; 4]);
         for key in key {
@@ -324,6 +309,7 @@ fn rejects_invalid_key_histories_with_the_reason() {
             bytes.extend_from_slice(&(versions.len() as u32).to_le_bytes());
             for (modified, is, more) in versions {
                 bytes.extend_from_slice(&modified.to_le_bytes());
+                bytes.extend_from_slice(&[0; 4]);
                 bytes.push(*is);
                 if *is > 0 {
                     numbers(&mut bytes, more);
@@ -331,7 +317,8 @@ fn rejects_invalid_key_histories_with_the_reason() {
                 }
             }
         }
-        bytes.extend_from_slice(&[0; 8]);
+        // Four empty parts, and the digest.
+        bytes.extend_from_slice(&[0; 24]);
         read(&bytes).unwrap_err().to_string()
     };
     let fine = (2, 1, [2, 1, 0]);

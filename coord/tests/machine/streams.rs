@@ -17,7 +17,7 @@ use quorate_core::StateMachine as _;
 
 use crate::{
     queues::{self, Replica},
-    support::{bytes, entry, put},
+    support::{bytes, entry, entry_at, put},
     transactions::act_as_ann,
 };
 
@@ -44,8 +44,8 @@ impl Streams {
 
     fn pipeline(&mut self, operations: Vec<StreamOperation>) -> Vec<Outcome> {
         let Replica { machine, author, quota } = &mut self.replica;
-        let payload = request(operations).into_command(author.clone(), self.time_ms, *quota);
-        outcomes(ExecuteResponse::from_reply(machine.apply(&entry(payload))).unwrap())
+        let payload = Command::messaging(request(operations), self.time_ms, *quota).encode_as(author.clone());
+        outcomes(ExecuteResponse::try_from(machine.apply(&entry_at(machine.version(), payload))).unwrap())
     }
 
     /// Returns the answer if it needs no log entry.
@@ -250,7 +250,7 @@ fn the_keys_of_an_idle_stream_are_deleted_in_steps() {
     let mut left = Vec::new();
     while let Some(time_ms) = streams.replica.machine.next_stream_expiry() {
         let sweep = MessagingCommand { expires_streams: true, time_ms, ..MessagingCommand::default() };
-        streams.replica.machine.apply(&entry(sweep.into_payload())).result.unwrap();
+        streams.replica.machine.apply(&entry(Command::Messaging(sweep.into()).encode())).result.unwrap();
         left.push((time_ms, streams.info("s").idempotency.unwrap().keys));
     }
     assert_eq!(left, [(120_000, 501), (120_000, 1), (170_000, 0)]);
@@ -362,9 +362,8 @@ fn expired_streams_are_deleted_in_steps() {
     streams.pipeline(vec![on("0", expire(None)), on("1", expire(Some(501)))]);
     let machine = &mut streams.replica.machine;
     let left = [1499, 1500, 1500].map(|time_ms| {
-        let payload =
-            MessagingCommand { expires_streams: true, time_ms, ..MessagingCommand::default() }.into_payload();
-        machine.apply(&entry(payload)).result.unwrap();
+        let sweep = MessagingCommand { expires_streams: true, time_ms, ..MessagingCommand::default() };
+        machine.apply_command(Command::Messaging(sweep.into())).result.unwrap();
         (machine.streams().count(), machine.next_stream_expiry())
     });
     assert_eq!(left, [(150, Some(1500)), (50, Some(1500)), (2, Some(1501))]);
@@ -378,10 +377,9 @@ fn a_read_stops_at_its_allowance_and_a_rehearsal_measures_it() {
     let measured = [1000, 100_000].map(|most| machine.rehearse(author, &read, 0, most).unwrap());
     assert!(measured[0].is_too_large && !measured[1].is_too_large && measured[1].response.is_none());
     let allowance_bytes = measured[1].bytes / 10;
-    let payload = MessagingCommand { request: Some(read), allowance_bytes, ..MessagingCommand::default() }
-        .into_payload();
-    let reply = machine.apply(&entry(payload));
-    let result = outcomes(ExecuteResponse::from_reply(reply).unwrap()).remove(0).unwrap();
+    let command = MessagingCommand { request: Some(read), allowance_bytes, ..MessagingCommand::default() };
+    let reply = machine.apply_command(Command::Messaging(command.into()));
+    let result = outcomes(ExecuteResponse::try_from(reply).unwrap()).remove(0).unwrap();
     assert_eq!((result.entries.len(), result.more, streams.backlog()), (10, true, (90, 10)));
 }
 
@@ -516,9 +514,9 @@ proptest! {
 }
 
 #[test]
-fn from_version_5_the_state_hash_covers_contents() {
-    let hash = |version, [value, body, field, consumer]: [&str; 4]| {
-        let replica = Replica::at_version(version, &[("q", Default::default())]);
+fn the_state_hash_covers_contents() {
+    let hash = |[value, body, field, consumer]: [&str; 4]| {
+        let replica = Replica::with(&[("q", Default::default())]);
         let mut streams = Streams { replica, time_ms: 1000 };
         streams.replica.machine.apply_command(Command::Put(put("key", value))).result.unwrap();
         streams.replica.run("q", queues::send(body)).unwrap();
@@ -530,7 +528,6 @@ fn from_version_5_the_state_hash_covers_contents() {
     for position in 0..4 {
         let mut changed = ["a"; 4];
         changed[position] = "b";
-        assert_ne!(hash(5, changed), hash(5, ["a"; 4]), "{changed:?}");
-        assert_eq!(hash(4, changed), hash(4, ["a"; 4]), "members of earlier releases compute this hash");
+        assert_ne!(hash(changed), hash(["a"; 4]), "{changed:?}");
     }
 }

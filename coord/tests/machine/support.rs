@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_coord::{
-    machine::{Command, KvError, Machine, Reply, Response},
+    machine::{Command, KvError, Machine, OLDEST_VERSION, Reply, Response},
     pb::{
         etcdserverpb::{
             CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
@@ -16,8 +16,21 @@ use quorate_core::{Entry, EntryKind, Index, LogId, StateMachine as _, Term};
 pub(crate) use crate::requests::*;
 
 /// A machine, asked in ways that can't go wrong unless the test does.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct Asked(pub(crate) Machine);
+
+impl Default for Asked {
+    fn default() -> Self {
+        Self(started())
+    }
+}
+
+/// Returns an empty machine after its first command, which sets the cluster version.
+pub(crate) fn started() -> Machine {
+    let mut machine = Machine::new();
+    machine.apply_command(Command::Tick(quorate_coord::pb::command::Tick::default()));
+    machine
+}
 
 impl Asked {
     pub(crate) fn apply(&mut self, command: Command) -> Result<Response, KvError> {
@@ -85,6 +98,16 @@ impl Asked {
 /// Wraps an encoded command in a log entry.
 pub(crate) fn entry(payload: impl Into<Bytes>) -> Entry {
     Entry { id: LogId::new(Term(1), Index(1)), kind: EntryKind::Command, payload: payload.into() }
+}
+
+/// Returns the entry of a command as a cluster at `version` has stored it.
+pub(crate) fn entry_at(version: u32, payload: Bytes) -> Entry {
+    let mut payload = Vec::from(payload);
+    assert_eq!(payload[..2], [0x08, OLDEST_VERSION as u8], "a command starts with its format");
+    if version < OLDEST_VERSION {
+        payload[1] = version.min(4) as u8;
+    }
+    entry(payload)
 }
 
 pub(crate) fn snapshot(machine: &Machine) -> Vec<u8> {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_coord::{
     machine::{
-        Command, FIRST_VERSION, KvError, MAX_TXN_DEPTH, Machine, Reply, ReplyError, Response, check_txn,
+        Command, KvError, MAX_TXN_DEPTH, Machine, OLDEST_VERSION, Reply, ReplyError, Response, check_txn,
     },
     pb::{
         command,
@@ -49,21 +49,21 @@ fn commands_and_replies_survive_the_wire() {
 
 #[test]
 fn a_malformed_command_fails_and_changes_nothing() {
-    let other = |version, op| command::Command { version, op, author: None }.encode_to_vec();
+    let other = |version, op| command::Command { version, op, ..Default::default() }.encode_to_vec();
     let a_put = Some(command::command::Op::Put(put("a", "1")));
     let mut cases = vec![
         (vec![], "format 0"),
         (vec![0xff; 5], "is no command"),
         (b"not protobuf".to_vec(), "is no command"),
-        (other(FIRST_VERSION + 1, a_put.clone()), "format 3 can't be applied: all members know 1 to 2"),
+        (other(OLDEST_VERSION + 1, a_put.clone()), "format 8 can't be applied: all members know 1 to 7"),
         (other(0, a_put.clone()), "format 0"),
-        (other(FIRST_VERSION, None), "of no kind"),
+        (other(OLDEST_VERSION, None), "of no kind"),
     ];
     // A kind from the future: field 200, a message.
-    let mut future = other(FIRST_VERSION, None);
+    let mut future = other(OLDEST_VERSION, None);
     future.extend([0xc2, 0x0c, 0]);
     cases.push((future, "of no kind"));
-    let truncated = other(FIRST_VERSION, a_put);
+    let truncated = other(OLDEST_VERSION, a_put);
     cases.push((truncated[..truncated.len() - 1].to_vec(), "is no command"));
 
     let mut machine = Machine::new();
@@ -81,7 +81,7 @@ fn a_malformed_command_fails_and_changes_nothing() {
 
 #[test]
 fn a_malformed_reply_reports_the_cause() {
-    let reply = command::CommandReply { version: FIRST_VERSION, result: None, revision: 1 };
+    let reply = command::CommandReply { version: OLDEST_VERSION, result: None, revision: 1 };
     let decode = |reply: &command::CommandReply| Reply::try_from(Bytes::from(reply.encode_to_vec()));
     assert_eq!(decode(&reply), Err(ReplyError::Empty));
     assert_eq!(decode(&command::CommandReply { version: 8, ..reply }), Err(ReplyError::Format(8)));

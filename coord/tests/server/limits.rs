@@ -14,7 +14,6 @@ use quorate_coord::{
         },
         v3electionpb::{LeaderRequest, election_client::ElectionClient},
     },
-    server::Options,
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -25,7 +24,9 @@ use tonic::{Code, Streaming, client::Grpc, transport::Channel};
 
 use crate::{
     http::{ask, request},
-    support::{Served, all, bytes, get, is, leader, limited, op, put, start_patient, stop, txn, within},
+    support::{
+        Served, Setup, all, bytes, get, is, leader, limited, op, put, start_patient, stop, txn, within,
+    },
     watches::{Stream, on},
 };
 
@@ -308,7 +309,7 @@ async fn an_applied_write_is_never_reported_as_too_many_requests() {
 /// refusal must report overload, and other clients must be served.
 #[tokio::test(flavor = "multi_thread")]
 async fn floods_are_refused_and_the_leader_stays() {
-    let mut options = Options::default();
+    let mut options = Setup::default();
     let limits = &mut options.limits;
     (limits.connections, limits.watches, limits.requests) = (60, 500, 8);
     limits.answer_bytes = 4 << 20;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use quorate_coord::{
-    machine::{Command, FIRST_VERSION, Machine},
+    machine::{Command, Machine, OLDEST_VERSION},
     pb::{
         command::{
             self, MemberRecord, MembersChange, MembershipWish, command::Op, members_change::Change,
@@ -212,7 +212,8 @@ async fn the_next_leader_finishes_an_interrupted_change() {
     until("the members are recorded", async || recorded().await == CLUSTER_ID).await;
     nodes.get_mut(&first).unwrap().neglect();
     let wish = Change::Wish(MembershipWish { kind: Kind::Remove.into(), id: first, ..Default::default() });
-    let change = MembersChange { cluster: CLUSTER_ID, term: 0, change: Some(wish) };
+    let change =
+        MembersChange { cluster: CLUSTER_ID, term: 0, change: Some(wish), ..MembersChange::default() };
     nodes[&first].node.propose(Command::Members(change).encode()).await.unwrap().result.unwrap();
     // Meanwhile the client waits on another node for a different change.
     let follower = *nodes.keys().find(|id| **id != first).unwrap();
@@ -244,11 +245,11 @@ async fn a_member_that_lost_its_state_is_stopped() {
 /// Older nodes then stop, because they cannot apply those commands.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_commands_wait_for_the_cluster_version() {
-    let (network, next) = (MemoryNetwork::new(), FIRST_VERSION + 1);
+    let (network, next) = (MemoryNetwork::new(), OLDEST_VERSION + 1);
     let mut nodes = Nodes::new();
     for id in 1..=3 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let machine = Machine::of_release(if id == 1 { next } else { FIRST_VERSION });
+        let machine = Machine::of_release(if id == 1 { next } else { OLDEST_VERSION });
         let served = serve_at(&network, id, (1..=3).map(NodeId), vec![], listener, machine).await;
         nodes.insert(id, served);
     }
@@ -257,14 +258,14 @@ async fn new_commands_wait_for_the_cluster_version() {
     leader(&nodes).await;
     let write = |n: u32| -> bytes::Bytes {
         let op = Some(Op::Put(put("a", &n.to_string())));
-        command::Command { version: next, op, author: None }.encode_to_vec().into()
+        command::Command { version: next, op, ..Default::default() }.encode_to_vec().into()
     };
     for served in nodes.values() {
         let refused =
             served.node.propose(write(served.node.id().0 as u32)).await.unwrap().result.unwrap_err();
         assert_eq!(
             refused.to_string(),
-            "quorate: a command of format 3 can't be applied: all members know 1 to 2"
+            "quorate: a command of format 8 can't be applied: all members know 1 to 7"
         );
     }
     // The members may be recorded between two reads.
@@ -280,7 +281,12 @@ async fn new_commands_wait_for_the_cluster_version() {
     // Simulate a full upgrade: the last two nodes only claim the new version.
     for id in 1..=3 {
         let record = MemberRecord { id, name: "n".into(), format: next, ..MemberRecord::default() };
-        let change = MembersChange { cluster: CLUSTER_ID, term: 0, change: Some(Change::Record(record)) };
+        let change = MembersChange {
+            cluster: CLUSTER_ID,
+            term: 0,
+            change: Some(Change::Record(record)),
+            ..MembersChange::default()
+        };
         let told = async || nodes[&1].node.propose(Command::Members(change.clone()).encode()).await;
         until("the version is recorded", async || {
             told().await.is_ok_and(|reply| reply.result.is_ok()) || id == 3
@@ -290,7 +296,7 @@ async fn new_commands_wait_for_the_cluster_version() {
     for id in [2, 3] {
         let why = within(nodes[&id].node.stopped()).await.to_string();
         assert!(
-            why.contains("the cluster is at version 3, but this release supports versions up to 2"),
+            why.contains("the cluster is at version 8, but this release supports versions up to 7"),
             "{why}"
         );
     }

@@ -10,11 +10,10 @@ use quorate_coord::pb::messaging::{
     Read, Receive, Send, StreamOperation, messaging_client::MessagingClient, operation::Target,
     outcome::Result as Done, queue_operation::Action, stream_operation::Action as Stream,
 };
-use quorate_coord::server::Options;
 use tokio::task::JoinSet;
-use tonic::{Code, Status, transport::Channel};
+use tonic::{Status, transport::Channel};
 
-use crate::support::{LONG, Served, alone, bytes, leader, limited, start_patient, within};
+use crate::support::{LONG, Served, Setup, alone, bytes, leader, limited, start_patient, within};
 
 async fn run(channel: Channel, action: Action, wait: Duration) -> Result<Vec<QueueMessage>, Status> {
     let target = Some(Target::Queue(QueueOperation { queue: "q".into(), action: Some(action) }));
@@ -39,7 +38,7 @@ fn receive(seconds: u32) -> Action {
 
 /// Starts three nodes with a queue. Returns them with a channel to each.
 async fn cluster() -> (BTreeMap<u64, Served>, Vec<Channel>) {
-    let (_network, mut nodes) = start_patient(3, Options::default(), Duration::from_secs(2)).await;
+    let (_network, mut nodes) = start_patient(3, Setup::default(), Duration::from_secs(2)).await;
     let mut channels = Vec::new();
     for served in nodes.values_mut() {
         served.keep();
@@ -123,10 +122,11 @@ async fn an_entry_may_wake_more_readers_than_the_node_runs_requests() {
 }
 
 #[tokio::test]
-async fn queues_wait_for_every_member_to_support_them() {
-    // Without its controllers, the node never publishes its version.
+async fn queues_work_before_any_member_has_published_its_version() {
+    // Without its controllers, the node never publishes it.
     let served = alone().await;
-    let refused = run(served.channel().await, send("task"), Duration::ZERO).await.unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
-    assert!(refused.message().contains("every member"), "{refused}");
+    for action in [Action::Create(QueueChange::default()), send("task")] {
+        run(served.channel().await, action, Duration::ZERO).await.unwrap();
+    }
+    assert_eq!(run(served.channel().await, receive(30), Duration::ZERO).await.unwrap().len(), 1);
 }

@@ -1,9 +1,9 @@
 //! The version and health pages. The expected responses are those of etcd 3.5.16.
 
 use http::StatusCode;
-use quorate_coord::server::{Cluster, Options};
+use quorate_coord::server::Cluster;
 
-use crate::support::{Served, alone, leaderless_node, within};
+use crate::support::{Served, Setup, alone, leaderless_node, within};
 
 const OK: StatusCode = StatusCode::OK;
 
@@ -39,7 +39,7 @@ async fn a_healthy_node_reports_its_version_and_health() {
 #[tokio::test]
 async fn without_a_leader_a_node_is_alive_but_not_ready() {
     let cluster = Cluster { id: 1, members: vec![], quota_bytes: u64::MAX };
-    let served = Served::start(leaderless_node().await, cluster, Options::default()).await;
+    let served = Served::start(leaderless_node().await, cluster, Setup::default()).await;
     let well = r#"{"health":"true","reason":""}"#;
     let ill = "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n";
     let failed = "[+]data_corruption ok\n[+]serializable_read ok\n[-]linearizable_read failed: etcdserver: no leader\n\n";

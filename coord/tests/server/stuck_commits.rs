@@ -5,13 +5,13 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use http::StatusCode;
 use quorate_coord::{
     machine::{Command, Machine},
-    server::{Cluster, Options},
+    server::Cluster,
 };
 use quorate_core::{GroupId, Membership, NodeId, Recovered, Store, Write};
 use quorate_runtime_tokio::{MemoryNetwork, MemoryStore, Node};
 use tokio::sync::Mutex;
 
-use crate::support::{Served, leader, put, stop, until};
+use crate::support::{Served, Setup, leader, put, stop, until};
 
 /// A store whose commits hang while the test holds `gate`.
 struct GatedStore {
@@ -45,6 +45,22 @@ impl Store for GatedStore {
         self.inner.commit(writes)
     }
 
+    fn set_commit_hint(&mut self, group: GroupId, index: quorate_core::Index) {
+        self.inner.set_commit_hint(group, index);
+    }
+
+    fn commit_hint(&self, group: GroupId) -> quorate_core::Index {
+        self.inner.commit_hint(group)
+    }
+
+    fn metadata(&self) -> Option<Vec<u8>> {
+        self.inner.metadata()
+    }
+
+    fn set_metadata(&mut self, metadata: &[u8]) -> Result<(), Self::Error> {
+        self.inner.set_metadata(metadata)
+    }
+
     fn reader(&self) -> Self::Reader {
         self.inner.reader()
     }
@@ -74,7 +90,7 @@ pub(crate) async fn start_gated(count: u64) -> (BTreeMap<u64, Served>, BTreeMap<
         let builder = Node::builder(NodeId(id)).store(store).transport(network.transport(NodeId(id)));
         let node = builder.election_timeout(Duration::from_secs(2)).start(Machine::new()).await.unwrap();
         let cluster = Cluster { id: 1, members: vec![], quota_bytes: u64::MAX };
-        nodes.insert(id, Served::start(node, cluster, Options::default()).await);
+        nodes.insert(id, Served::start(node, cluster, Setup::default()).await);
     }
     wait_for_status(&nodes, StatusCode::OK).await;
     (nodes, gates)

@@ -11,7 +11,7 @@ use quorate_coord::{
         auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient,
         maintenance_client::MaintenanceClient,
     },
-    server::{self, Cluster, Member, QUOTA_BYTES, ServeError, serve_with},
+    server::{self, Cluster, Limits, Listener, Member, QUOTA_BYTES, ServeError, Tls, serve},
     upkeep::{self, Network, Upkeep},
 };
 use quorate_core::{Membership, NodeId};
@@ -36,6 +36,13 @@ const ELECTION: Duration = Duration::from_millis(400);
 /// The number of entries between divergence checks.
 const COMPARE: NonZeroU64 = NonZeroU64::new(8).unwrap();
 
+/// What the tests vary of a server.
+#[derive(Clone, Default)]
+pub(crate) struct Setup {
+    pub(crate) limits: Limits,
+    pub(crate) tls: Option<Tls>,
+}
+
 /// A node with its server.
 pub(crate) struct Served {
     pub(crate) node: Node<Machine>,
@@ -49,7 +56,7 @@ pub(crate) struct Served {
 
 impl Served {
     /// Serves a node on a new port.
-    pub(crate) async fn start(node: Node<Machine>, cluster: Cluster, options: server::Options) -> Self {
+    pub(crate) async fn start(node: Node<Machine>, cluster: Cluster, options: Setup) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         Self::start_at(listener, node, cluster, options)
     }
@@ -58,11 +65,13 @@ impl Served {
         listener: TcpListener,
         node: Node<Machine>,
         cluster: Cluster,
-        options: server::Options,
+        setup: Setup,
     ) -> Self {
         let url = format!("http://{}", listener.local_addr().unwrap());
         let (stop, stopped) = oneshot::channel::<()>();
-        let server = tokio::spawn(serve_with(node.clone(), cluster.clone(), listener, options, async {
+        let mut options = server::Options::new(vec![Listener::Tcp(listener, setup.tls)]);
+        options.limits = setup.limits;
+        let server = tokio::spawn(serve(node.clone(), cluster.clone(), options, async {
             let _dropped = stopped.await;
         }));
         Self { node, url, cluster, upkeep: None, stop: Some(stop), server }
@@ -120,7 +129,7 @@ impl Served {
 
 /// Starts a cluster of this many nodes, and waits for a leader.
 pub(crate) async fn start(count: u64) -> (MemoryNetwork, BTreeMap<u64, Served>) {
-    let (network, nodes) = start_patient(count, server::Options::default(), ELECTION).await;
+    let (network, nodes) = start_patient(count, Setup::default(), ELECTION).await;
     leader(&nodes).await;
     (network, nodes)
 }
@@ -128,7 +137,7 @@ pub(crate) async fn start(count: u64) -> (MemoryNetwork, BTreeMap<u64, Served>) 
 /// Starts a cluster with these options and this election timeout. It may have no leader yet.
 pub(crate) async fn start_patient(
     count: u64,
-    options: server::Options,
+    options: Setup,
     election: Duration,
 ) -> (MemoryNetwork, BTreeMap<u64, Served>) {
     let network = MemoryNetwork::new();
@@ -170,7 +179,7 @@ pub(crate) async fn serve_at(
 ) -> Served {
     let node = node_at(network, id, voters, machine, ELECTION).await;
     let cluster = Cluster { id: CLUSTER_ID, members, quota_bytes: QUOTA_BYTES };
-    Served::start_at(listener, node, cluster, server::Options::default())
+    Served::start_at(listener, node, cluster, Setup::default())
 }
 
 async fn node_at(
@@ -192,16 +201,16 @@ async fn node_at(
 }
 
 pub(crate) async fn alone() -> Served {
-    alone_with(server::Options::default()).await
+    alone_with(Setup::default()).await
 }
 
-pub(crate) async fn alone_with(options: server::Options) -> Served {
+pub(crate) async fn alone_with(options: Setup) -> Served {
     start_patient(1, options, ELECTION).await.1.remove(&1).unwrap()
 }
 
 /// Starts one node with other limits.
 pub(crate) async fn limited(change: impl FnOnce(&mut server::Limits)) -> Served {
-    let mut options = server::Options::default();
+    let mut options = Setup::default();
     change(&mut options.limits);
     alone_with(options).await
 }

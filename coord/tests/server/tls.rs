@@ -6,7 +6,7 @@ use http::{StatusCode, Uri, Version};
 use hyper_util::rt::TokioIo;
 use quorate_coord::{
     pb::etcdserverpb::kv_client::KvClient,
-    server::{Options, Tls, TlsError, TlsFiles},
+    server::{Tls, TlsError, TlsFiles},
 };
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::{ClientConfig, RootCertStore, crypto::ring, pki_types::PrivateKeyDer};
@@ -18,7 +18,7 @@ use tonic::{Code, transport::Endpoint};
 use crate::{
     auth::enable_for_root,
     http::{ask, request, text},
-    support::{Served, alone_with, get, put, within},
+    support::{Served, Setup, alone_with, get, put, within},
 };
 
 type Authority = CertifiedIssuer<'static, KeyPair>;
@@ -69,7 +69,7 @@ impl Files {
 
     async fn serve(&self) -> (Tls, Served) {
         let tls = Tls::load(&self.tls).unwrap();
-        (tls.clone(), alone_with(Options { tls: Some(tls), ..Options::default() }).await)
+        (tls.clone(), alone_with(Setup { tls: Some(tls), ..Setup::default() }).await)
     }
 }
 

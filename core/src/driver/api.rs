@@ -194,11 +194,6 @@ fn load_history(options: &Options, store: &impl Store) -> Result<History, Error>
         Ok(why) => Error::Mismatch(*why),
         Err(error) => Error::Store(error),
     })?;
-    let Some(history) = history else {
-        let why = "it keeps no metadata, so a wiped node could not be detected; implement `Store::metadata` and \
-                   `Store::set_metadata`";
-        return Err(Error::Store(why.into()));
-    };
 
     let is_owner_known = history.owner != 0;
     if is_owner_known && history.owner != id.0 {

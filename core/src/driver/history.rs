@@ -105,12 +105,15 @@ pub struct History {
 }
 
 impl History {
-    /// Reads the history of `node` from its store. Returns `None` if the store keeps no metadata.
+    /// Reads the history of `node` from its store.
     ///
     /// # Errors
-    /// A [`StateMismatch`] if an earlier run has fenced the store, or another error if the history is damaged.
-    pub fn load(node: NodeId, store: &impl Store) -> Result<Option<Self>, StateError> {
-        let Some(bytes) = store.metadata() else { return Ok(None) };
+    /// A [`StateMismatch`] if an earlier run has fenced the store, or another error if the history is damaged, or
+    /// the store keeps no metadata.
+    pub fn load(node: NodeId, store: &impl Store) -> Result<Self, StateError> {
+        let bytes = store.metadata().ok_or(
+            "it keeps no metadata, so a node that has lost its state could vote. Implement `Store::metadata`",
+        )?;
         let mut history = Self::from_bytes(&bytes).map_err(|error| {
             format!(
                 "its run history is damaged ({error}). Keep this data and replace the node under a new id"
@@ -125,7 +128,7 @@ impl History {
 
         let origin = store.origin().map(|(group, fingerprint)| Origin { group: group.0, fingerprint });
         history.origin = origin.or(history.origin);
-        Ok(Some(history))
+        Ok(history)
     }
 
     /// Decodes a history or a greeting.

@@ -46,7 +46,7 @@ const BACKOFF_STEP: u64 = 320;
 /// The waits double for each [`BACKOFF_STEP`] that remains, at most this often.
 const MAX_DOUBLINGS: u64 = 5;
 
-/// How often per term a preferred follower tells a leader that does not reply, such as one of an older release.
+/// How often per term a preferred follower tells a leader that does not reply.
 const ANNOUNCEMENTS: u8 = 5;
 
 /// Why a member is better than the leader. The most important reason comes first.
@@ -485,7 +485,7 @@ impl Succession {
         (is_preferred && is_about_as_fast).then_some(Advantage::Preference)
     }
 
-    /// Judges a peer that has no usable report. A member of an older release never sends one.
+    /// Judges a peer that has no usable report. Reports can be lost.
     fn compare_without_report(&self, own: Own<'_>, peer: &PeerStatus) -> Option<Advantage> {
         let Own { raft, now, .. } = own;
 

@@ -34,7 +34,7 @@ const NO_LEADER: &str = "nothing was changed, because no leader answers. Start t
     good, see `recover --help`";
 
 const UNNAMED_LEADER: &str = "nothing was changed, because no node names a leader that answers. One may be elected right \
-    now, or the nodes run quorate 0.1.2 or older";
+    now, so try again";
 
 pub(super) async fn make(client: &Client, change: &Change) -> Result<Output, Failure> {
     let overview = client.overview().await?.unambiguous()?;
@@ -49,7 +49,7 @@ pub(super) async fn make(client: &Client, change: &Change) -> Result<Output, Fai
             let id = find_for_removal(&overview, member)?;
 
             // A node that removes itself may stop before it can answer.
-            let other = overview.members.iter().find(|other| other.id != id && can_serve(other));
+            let other = overview.members.iter().find(|other| other.id != id && other.is_ready());
             let asked = match other {
                 Some(other) => other,
                 None => leader()?,
@@ -134,14 +134,9 @@ fn find_for_removal(overview: &Overview, text: &str) -> Result<u64, Failure> {
     )))
 }
 
-/// An older release may be ready, but takes no commands.
-fn can_serve(member: &Member) -> bool {
-    member.is_ready() && member.details().is_some()
-}
-
 /// Copying a large state delays a node's commands, which matters most on the leader.
 fn least_busy<'a>(overview: &'a Overview, leader: &'a Member) -> &'a Member {
-    overview.members.iter().find(|member| member.id != leader.id && can_serve(member)).unwrap_or(leader)
+    overview.members.iter().find(|member| member.id != leader.id && member.is_ready()).unwrap_or(leader)
 }
 
 /// Asks each member with the newest release until one succeeds, because each rehearses a failed migration again.
@@ -150,7 +145,7 @@ async fn switch_version(client: &Client, overview: &Overview, leader: &Member) -
     let newest = overview.members.iter().filter_map(release).max();
     let has_newest = |member: &&Member| newest.is_some() && release(member) == newest;
 
-    let mut failure = Failure::new(format!("node {} runs quorate 0.1.2 or older", leader.id));
+    let mut failure = Failure::new(format!("node {} has not reported its version", leader.id));
     for member in overview.members.iter().filter(has_newest) {
         match send(client, overview, member, Action::SwitchVersion(()), LONG).await {
             Ok(version) => return version.parse().map_err(|_| Failure::unknown("unexpected response")),

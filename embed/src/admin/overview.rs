@@ -232,10 +232,9 @@ impl Overview {
     /// Returns the member that leads in the latest term.
     pub(super) fn leader(&self) -> Option<&Member> {
         let seats = self.seats.as_ref()?;
-        self.members.iter().find(|member| match member.details() {
-            Some(own) => own.term == seats.term && member.report.as_ref().is_ok_and(Report::is_leader),
-            // Release 0.1.2 does not tell its role.
-            None => member.is_ready() && seats.leader == Some(member.id),
+        self.members.iter().find(|member| {
+            let is_current = member.details().is_some_and(|own| own.term == seats.term);
+            is_current && member.report.as_ref().is_ok_and(Report::is_leader)
         })
     }
 
@@ -254,8 +253,7 @@ impl Overview {
     /// Returns the answer, and its reason.
     pub(super) fn is_safe_to_stop(&self, id: u64) -> (bool, String) {
         let Some(quorum) = self.quorum(Some(id)) else {
-            let why =
-                "no node tells who the voters are, because all are starting or run quorate 0.1.2 or older";
+            let why = "no node tells who the voters are, because all are starting";
             return (false, format!("it may not be safe to stop node {id}: {why}"));
         };
 
@@ -352,14 +350,6 @@ mod tests {
         let alias = Address::parse("all:1").unwrap();
         let answers = Answers::from([alias.clone(), address(1)].map(|at| (at, Ok(report(1, 1, &[1], &[])))));
         assert_eq!(Overview::new(&answers, &[alias]).members[0].address, Some(address(1)));
-    }
-
-    #[test]
-    fn a_leader_with_an_older_release_is_named_by_a_follower() {
-        let mut follower = report(1, 1, &[1, 2, 3], &[]);
-        follower.details.as_mut().unwrap().leader = Some(3);
-        let older = |id| Report { details: None, ..report(id, 1, &[], &[]) };
-        assert_eq!(overview([follower, older(2), older(3)]).leader().map(|it| it.id), Some(3));
     }
 
     #[test]

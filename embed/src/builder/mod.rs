@@ -291,8 +291,8 @@ impl Builder {
     }
 
     /// Sets whether the switch to a new [version](crate::App#upgrades) waits for [`Node::switch_version`], so that a
-    /// release can run on all nodes and still be rolled back. One member that sets it holds back the whole cluster. The
-    /// new formats of this release of the crate wait too, if every node sets it. A new cluster switches at once. Default `false`.
+    /// release can run on all nodes and still be rolled back. One member that sets it holds back the whole cluster. A
+    /// new cluster switches at once. Default `false`.
     pub const fn switch_manually(mut self, manually: bool) -> Self {
         self.switch_manually = manually;
         self

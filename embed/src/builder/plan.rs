@@ -14,7 +14,7 @@ use crate::{
     members::control::{RegistryType, Seats},
     node::{CheckPolicy, Guard, Limits, Meter, Options, entry_overhead},
     problem::record_panic_locations,
-    replica::{Checks, PROTOCOL, Release},
+    replica::Checks,
     state::{Kind, Monitor},
 };
 
@@ -41,8 +41,6 @@ const ABANDON_TICKS: u32 = 5;
 pub(super) struct Plan {
     builder: Builder,
     pub(super) options: Options,
-    /// The version that the member list shows for this release.
-    version: u32,
     snapshot_speedup: u32,
     skips: Skips,
 }
@@ -121,8 +119,7 @@ impl Plan {
                 health: builder.health(),
             };
 
-            let version = Release { protocol: PROTOCOL, app }.pack();
-            Ok(Self { builder, options, version, snapshot_speedup, skips })
+            Ok(Self { builder, options, snapshot_speedup, skips })
         })
     }
 
@@ -164,7 +161,7 @@ impl Plan {
     }
 
     pub(super) fn begin(&self, registry: RegistryType) -> BoxedFuture<'static, Result<Start>> {
-        self.builder.clone().begin(self.version, registry)
+        self.builder.clone().begin(self.options.release, registry)
     }
 
     /// Adjusts Raft's settings for the replica that reports to `monitor`.
@@ -192,10 +189,14 @@ fn build_of(executable: u32, type_name: &str) -> u64 {
 }
 
 impl Builder {
-    /// Binds the port and locks the directory, for a member that publishes `version`.
-    pub(super) fn begin(self, version: u32, registry: RegistryType) -> BoxedFuture<'static, Result<Start>> {
+    /// Binds the port and locks the directory, for a member whose application has `app_version`, or 0.
+    pub(super) fn begin(
+        self,
+        app_version: u32,
+        registry: RegistryType,
+    ) -> BoxedFuture<'static, Result<Start>> {
         Box::pin(async move {
-            let settings = self.settings(version).map_err(Error::Config)?;
+            let settings = self.settings(registry.protocol, app_version).map_err(Error::Config)?;
 
             let environment = if let Some(environment) = self.hooks.environment {
                 // The simulator replaces everything.
@@ -246,7 +247,7 @@ impl Builder {
         })
     }
 
-    pub(super) fn settings(&self, version: u32) -> Result<Settings, String> {
+    pub(super) fn settings(&self, protocol: u32, app_version: u32) -> Result<Settings, String> {
         self.config.validate().map_err(|error| error.to_string())?;
 
         let advertise = self.advertise.as_deref().map(Address::parse).transpose();
@@ -291,7 +292,8 @@ impl Builder {
                 election_timeout: self.config.election_timeout,
             },
             config: self.config.clone(),
-            version,
+            protocol,
+            app_version,
             restore: self.restore.clone(),
             health: self.health(),
         })

@@ -19,7 +19,7 @@ use crate::{
     error::{Error, Result},
     members::{Registry, control::RegistryType},
     node::{AnyNode, Guard, Node},
-    replica::{MAX_APP_VERSION, Replica},
+    replica::Replica,
     state::{
         Adapter as _, DiskMachine, Engine, Machine, Monitor, OnDisk, Plain, Replicate, Service,
         events::Publisher, sinks::Sinks,
@@ -139,7 +139,7 @@ impl Builder {
         let new = |_| ready(Ok(AnyMachine::new(new())));
         let tune = |raft: RaftBuilder| tune(raft.leader_preference(priority).retype()).retype();
 
-        let start = self.begin(M::VERSION, RegistryType::of::<M>()).await?;
+        let start = self.begin(0, RegistryType::of::<M>()).await?;
         start.run(new, tune).await.map(Member::new)
     }
 
@@ -152,7 +152,7 @@ impl Builder {
         machine: M,
         tune: impl FnOnce(runtime::Builder<M>) -> runtime::Builder<M> + Send,
     ) -> Result<Member<M>> {
-        let settings = self.settings(M::VERSION).map_err(Error::Config)?;
+        let settings = self.settings(M::PROTOCOL, 0).map_err(Error::Config)?;
         let machine = AnyMachine::new(machine);
         let tune =
             Box::new(|raft: RaftBuilder| tune(raft.leader_preference(self.priority).retype()).retype());
@@ -176,10 +176,7 @@ impl Builder {
         initial_hash: Result<Option<u64>>,
         new: impl FnMut(MachineContext, Sinks<S>) -> F,
     ) -> Result<Node<S>> {
-        const {
-            let version = S::PrivateAdapter::VERSION;
-            assert!(version >= 1 && version <= MAX_APP_VERSION, "`VERSION` must be from 1 to 16,777,216");
-        }
+        const { assert!(S::PrivateAdapter::VERSION >= 1, "`VERSION` must be at least 1") }
 
         self.health = self.health.for_start();
         let health = self.health();

@@ -138,12 +138,8 @@ pub(crate) mod call {
     use quorate_transport_quic::Credentials;
 
     use crate::{
-        cluster::{
-            address::Address,
-            protocol::{self, Caller, UNKNOWN_REQUEST},
-            system,
-        },
-        env::admin::{Action, Outcome, Report, Request},
+        cluster::{address::Address, protocol, system},
+        env::admin::{Outcome, Request},
     };
 
     /// Sends one request from a port of its own. After an error, it may have been carried out.
@@ -154,7 +150,6 @@ pub(crate) mod call {
         limit: Duration,
     ) -> Result<Outcome, String> {
         let port = system::bind_towards(address, 0, credentials).map_err(|error| error.to_string())?;
-        let is_status = matches!(request.action, Some(Action::Status(())));
 
         let response = protocol::call(&port, address, protocol::Request::Admin(request), limit).await;
         match response.map_err(|refusal| refusal.why) {
@@ -162,30 +157,7 @@ pub(crate) mod call {
                 response.outcome.ok_or_else(|| "its response is not one that this release knows".into())
             }
             Ok(_) => Err("unexpected response".into()),
-            Err(why) if why == UNKNOWN_REQUEST && is_status => {
-                // An older release still answers a probe. It is anonymous, because a caller with an identity
-                // would be taken for a copy or a rival.
-                let status =
-                    protocol::ask(&port, address, protocol::Request::Probe(Caller::default())).await?;
-                Ok(Outcome::Report(Box::new(report_of_older_release(status))))
-            }
-            Err(why) if why == UNKNOWN_REQUEST => {
-                Ok(Outcome::Failed("it runs quorate 0.1.2 or older, which takes no such command".into()))
-            }
             Err(why) => Err(why),
-        }
-    }
-
-    fn report_of_older_release(status: protocol::Status) -> Report {
-        Report {
-            cluster: status.cluster,
-            id: status.id.max(status.stored_id),
-            address: status.address,
-            members: status.members,
-            library: "<0.1.3".into(),
-            role: if status.id == 0 { "starting" } else { "running" }.into(),
-            is_ready: status.has_leader,
-            ..Report::default()
         }
     }
 }

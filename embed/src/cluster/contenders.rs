@@ -58,8 +58,6 @@ fn contends(own: &State, peer: &Status) -> Option<bool> {
         Some(standing) => Some(standing.origin == own.origin && !standing.has_yielded),
         // It has data, and may be about to serve alone.
         None if peer.is_opening && peer.cluster != 0 => Some(true),
-        // A member whose release reports no standing is left to `rival`, which assumes that it has writes.
-        None if peer.id != 0 => Some(false),
         None => None,
     }
 }

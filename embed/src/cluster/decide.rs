@@ -103,10 +103,10 @@ fn as_founder(state: &State, members: &[(&Address, &Status)]) -> Option<State> {
     })?;
     let planned = founder(status.cluster, status.founders.clone(), position, status.members.clone());
 
-    // A member's version is 0 until it publishes its record. If this id has done so, or was removed, then this
+    // A member's protocol is 0 until it publishes its record. If this id has done so, or was removed, then this
     // directory is a copy from before the formation.
     let is_unused =
-        |status: &Status| status.members.iter().any(|known| known.id == planned.id && known.version == 0);
+        |status: &Status| status.members.iter().any(|known| known.id == planned.id && known.protocol == 0);
     members.iter().all(|(_, status)| is_unused(status)).then_some(planned)
 }
 
@@ -251,8 +251,8 @@ mod tests {
 
     #[test]
     fn a_founder_resumes_unless_its_id_has_been_used() {
-        let formed = |version| {
-            let members = vec![Record { id: 2, version, ..Record::default() }];
+        let formed = |protocol| {
+            let members = vec![Record { id: 2, protocol, ..Record::default() }];
             member(7, true).map(|status| Status { founders: vec![1, 9, 3], members, ..status })
         };
         let Step::Found(state) = step("b:1", None, vec![formed(0), None]) else { panic!() };

@@ -22,6 +22,7 @@
 //! | Module | Job |
 //! | --- | --- |
 //! | `start` | Obtains a store and an identity, and starts Raft |
+//! | `upgrade` | Leaves the data untouched while peers run a release that this one cannot talk to |
 //! | `store` | Opens or creates the store, and tells whether it is lost |
 //! | `decide` | The rules by which a node without a store forms or joins a cluster. No I/O |
 //! | `enter` | Probes the peers and carries out those decisions |
@@ -61,6 +62,7 @@ mod state;
 mod store;
 mod survey;
 pub(crate) mod system;
+mod upgrade;
 mod wall_clock;
 
 use std::{path::PathBuf, time::Duration};
@@ -83,7 +85,7 @@ pub use manual::{FirstStart, Manual};
 pub use member::Member;
 pub(crate) use protocol::JOIN_TIMEOUT;
 pub(crate) use reading::{CLOCK_TOLERANCE, Estimate};
-pub(crate) use running::{AnyMember, NodeFile, REMINDER};
+pub(crate) use running::{AnyMember, REMINDER};
 pub(crate) use start::{RaftBuilder, Start};
 #[doc(hidden)]
 pub use survey::Survey;
@@ -120,8 +122,9 @@ pub(crate) struct Settings {
     pub(crate) max_learners: usize,
     pub(crate) seats: Seats,
     pub(crate) config: NodeConfig,
-    /// The [`Record::version`] of this node's release.
-    pub(crate) version: u32,
+    /// The [`Record::protocol`] and the [`Record::app_version`] of this node's release.
+    pub(crate) protocol: u32,
+    pub(crate) app_version: u32,
     /// The backup that the node's data must come from.
     pub(crate) restore: Option<PathBuf>,
     pub(crate) health: Health,
@@ -135,7 +138,8 @@ impl Settings {
             name: self.name.clone().unwrap_or_else(|| format!("node-{id}")),
             peer_urls: self.advertise.iter().map(|address| address.url().to_owned()).collect(),
             client_urls: self.client_urls.clone(),
-            version: self.version,
+            protocol: self.protocol,
+            app_version: self.app_version,
         }
     }
 
@@ -239,7 +243,8 @@ impl Settings {
                 election_timeout: NodeConfig::default().election_timeout,
             },
             config: NodeConfig::default(),
-            version: 2,
+            protocol: 2,
+            app_version: 0,
             restore: None,
             health: Health::new(),
         }

@@ -14,8 +14,19 @@ use crate::{
 /// The timeout for requests that a peer answers from memory.
 pub(super) const QUICK: Duration = Duration::from_secs(2);
 
-/// The refusal of a request that a release does not know. Callers recognize it, so it must not change.
-pub(super) const UNKNOWN_REQUEST: &str = "it runs a release that does not know this request";
+/// The version of these requests. A node talks to no peer with a lower one.
+pub(super) const VERSION: u32 = 2;
+
+/// The error for the response of such a peer.
+pub(super) const OUTDATED: &str = "it runs an earlier release of quorate, which cannot run beside this one. Stop all \
+    nodes of that release, and upgrade them";
+
+/// The refusal of its requests.
+pub(super) const NEWER: &str = concat!(
+    "it runs quorate ",
+    env!("CARGO_PKG_VERSION"),
+    ", which cannot run beside this release. Stop all nodes of this release, and upgrade them"
+);
 
 /// How long a sponsor works on a [`Join`].
 pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
@@ -24,6 +35,8 @@ pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
 pub(super) struct RequestFrame {
     #[prost(oneof = "Request", tags = "1, 2, 3, 4")]
     pub(super) request: Option<Request>,
+    #[prost(uint32, tag = "15")]
+    pub(super) version: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -65,13 +78,17 @@ pub(super) struct ResponseFrame {
     /// See [`Refusal::is_final`].
     #[prost(bool, tag = "4")]
     pub(super) is_final: bool,
+    #[prost(uint32, tag = "15")]
+    version: u32,
 }
 
 impl From<Result<Response, Refusal>> for ResponseFrame {
     fn from(result: Result<Response, Refusal>) -> Self {
         match result {
-            Ok(response) => Self { response: Some(response), is_final: false },
-            Err(Refusal { why, is_final }) => Self { response: Some(Response::Refused(why)), is_final },
+            Ok(response) => Self { response: Some(response), is_final: false, version: VERSION },
+            Err(Refusal { why, is_final }) => {
+                Self { response: Some(Response::Refused(why)), is_final, version: VERSION }
+            }
         }
     }
 }
@@ -128,7 +145,7 @@ pub(super) struct Status {
     pub(super) members: Vec<Record>,
     #[prost(bool, tag = "9")]
     pub(super) has_leader: bool,
-    /// `None` if the node is not a member, or its release does not report this.
+    /// `None` if the node is not a member.
     #[prost(message, optional, tag = "10")]
     pub(super) standing: Option<Standing>,
     /// The caller's address is that of a listed peer or a member.
@@ -146,10 +163,10 @@ pub(super) struct Status {
     /// The id in the node file, also while the store is being opened or is unusable.
     #[prost(uint64, tag = "15")]
     pub(super) stored_id: u64,
-    /// Its wall clock in µs since the Unix epoch, or 0 if its release does not report this.
+    /// Its wall clock in µs since the Unix epoch.
     #[prost(uint64, tag = "16")]
     pub(super) wall_time: u64,
-    /// Its commit index, or 0 if Raft is not running or its release does not report this.
+    /// Its commit index, or 0 if Raft is not running.
     #[prost(uint64, tag = "17")]
     pub(super) commit: u64,
     /// The time that its peers have confirmed, like `wall_time`, or 0.
@@ -161,7 +178,7 @@ pub(super) struct Status {
     /// It has yet to open its store, and knows of no other member, so it may be about to serve alone.
     #[prost(bool, tag = "20")]
     pub(super) is_opening: bool,
-    /// By how many µs `confirmed_time` may be ahead, and behind. Releases up to 0.1.3 report neither.
+    /// By how many µs `confirmed_time` may be ahead, and behind.
     #[prost(uint64, tag = "21")]
     pub(super) confirmed_lead: u64,
     #[prost(uint64, tag = "22")]
@@ -233,12 +250,13 @@ pub(super) async fn call(
     request: Request,
     limit: Duration,
 ) -> Result<Response, Refusal> {
-    let frame = RequestFrame { request: Some(request) };
+    let frame = RequestFrame { request: Some(request), version: VERSION };
     let call = network.call(address.parsed(), frame.encode_to_vec().into());
     let bytes = timeout(limit, call).await.map_err(|_| "no response".to_owned())??;
 
-    let ResponseFrame { response, is_final } = ResponseFrame::decode(bytes).unwrap_or_default();
+    let ResponseFrame { response, is_final, version } = ResponseFrame::decode(bytes).unwrap_or_default();
     match response {
+        Some(_) if version < VERSION => Err(OUTDATED.into()),
         Some(Response::Refused(why)) => Err(Refusal { why: why.replace(char::is_control, " "), is_final }),
         Some(response) => Ok(response),
         None => Err("its response is not one that this release knows".into()),

@@ -21,12 +21,14 @@ const HOLDER_TIMEOUT: Duration = Duration::from_millis(1200);
 const READ_TIMEOUT: Duration = Duration::from_millis(600);
 
 pub(super) async fn respond(presence: &Presence, request: Bytes) -> Result<Response, Refusal> {
-    match RequestFrame::decode(request).ok().and_then(|frame| frame.request) {
+    let RequestFrame { request, version } = RequestFrame::decode(request).unwrap_or_default();
+    match request {
+        Some(_) if version < protocol::VERSION => Err(protocol::NEWER.into()),
         Some(Request::Probe(caller)) => Ok(Response::Status(answer_probe(presence, &caller).await)),
         Some(Request::Confirm(token)) => answer_confirm(presence, token).map(Response::Status),
         Some(Request::Join(join)) => answer_join(presence, join).await.map(Response::Welcome),
         Some(Request::Admin(request)) => admin::respond(presence, request).await,
-        None => Err(protocol::UNKNOWN_REQUEST.into()),
+        None => Err("it runs a release that does not know this request".into()),
     }
 }
 

@@ -242,7 +242,7 @@ fn stop_reason(state: &State, own: Standing, theirs: Standing, peer: String) -> 
     if winner_lacks_backup {
         let winner_has_other_backup = theirs.origin != 0;
         // Once clients may have seen a restored state, joining the former cluster would silently undo the restore.
-        let has_served = state.member(state.id).is_some_and(|record| record.version > 0);
+        let has_served = state.member(state.id).is_some_and(|record| record.protocol > 0);
         if winner_has_other_backup || has_served {
             return Stopped::OtherBackup { peer };
         }
@@ -259,7 +259,7 @@ fn is_unwritten(state: &State, own: Standing) -> bool {
     own.is_active && !own.has_writes && has_known_beginning
 }
 
-/// Returns a node's standing. A release that reports none is assumed to have accepted writes.
+/// Returns a node's standing. One that reports none is assumed to have accepted writes.
 fn standing(status: &Status) -> Standing {
     let members = status.members.len() as u64;
     let assumed = Standing { is_active: status.has_leader, has_writes: true, members, ..Standing::default() };

@@ -2,7 +2,7 @@
 
 use std::{
     any::Any,
-    fmt, io,
+    fmt,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -26,7 +26,6 @@ use super::{
     sponsor::Admission,
 };
 use crate::{
-    env::RecordedHash,
     error::{Error, Result, Stopped},
     members::{
         Controllers, Options, PeerControl, Peers, Record,
@@ -67,7 +66,7 @@ impl AnyMember {
         known.retain(|member| member.id != state.id);
         known.push(presence.settings.record(state.id));
 
-        let had_published = state.member(state.id).is_some_and(|own| own.version > 0);
+        let had_published = state.member(state.id).is_some_and(|own| own.protocol > 0);
 
         let peers = transport.clone().map_or(Peers::None, Peers::Managed);
         let mut options = Options::new(state.cluster, known.clone(), peers);
@@ -161,8 +160,9 @@ impl AnyMember {
         self.presence.close().await;
     }
 
-    pub(crate) fn node_file(&self) -> NodeFile {
-        NodeFile(self.presence.clone())
+    /// Removes the [hash](crate::legacy::RecordedHash) from the node file. After a failure, the next start does.
+    pub(crate) async fn forget_recorded_hash(&self) {
+        let _still_valid = self.presence.update(|state| state.recorded_hash = None).await;
     }
 
     pub(crate) fn has_run_before(&self) -> bool {
@@ -221,7 +221,7 @@ impl AnyMember {
 fn is_ready(view: &View, cluster: u64, own: &Record) -> bool {
     let is_published = |listed: &Record| {
         let lacks_name = listed.name.is_empty() && !own.name.is_empty();
-        listed.version > 0 && !lacks_name
+        listed.protocol > 0 && !lacks_name
     };
 
     // Either Raft's membership or the member list may say that the node still waits for its promotion.
@@ -274,18 +274,6 @@ impl fmt::Debug for AnyMember {
             .field("cluster", &ClusterId(self.client.cluster))
             .field("raft", self.raft())
             .finish_non_exhaustive()
-    }
-}
-
-/// Write access to the part of the node file that belongs to the state machine.
-pub(crate) struct NodeFile(Arc<Presence>);
-
-impl NodeFile {
-    pub(crate) async fn update_recorded_hash(
-        &self,
-        update: impl FnOnce(&mut Option<RecordedHash>),
-    ) -> io::Result<()> {
-        self.0.update(|state| update(&mut state.recorded_hash)).await
     }
 }
 
@@ -358,7 +346,7 @@ mod tests {
     /// A promotion usually precedes the publication, so tests on a cluster do not reach these states.
     #[test]
     fn a_published_node_is_ready_only_once_its_promotion_is_complete() {
-        let own = Record { id: 2, name: "b".into(), version: 2, ..Record::default() };
+        let own = Record { id: 2, name: "b".into(), protocol: 2, ..Record::default() };
         let view = |[voters, outgoing, learners, joining]: [&[u64]; 4]| {
             let [voters, outgoing, learners, joining] =
                 [voters, outgoing, learners, joining].map(|ids| ids.iter().copied().map(NodeId).collect());

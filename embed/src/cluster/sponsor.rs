@@ -87,13 +87,13 @@ fn is_gone(list: &MemberList, cluster: u64, id: u64, address: &Address) -> bool 
 impl Admission {
     async fn run(&self, join: Join) -> Result<Welcome, Refusal> {
         let client = &self.client;
-        let record = join.record.filter(|record| record.version > 0).ok_or("the request has no record")?;
+        let record = join.record.filter(|record| record.protocol > 0).ok_or("the request has no record")?;
         let address = Address::all_of(&record).next().ok_or("the request has no address")?;
         if join.cluster != client.cluster {
             return Err("it belongs to another cluster".into());
         }
 
-        let list = self.read_list_for_joiner(record.version).await?;
+        let list = self.read_list_for_joiner(record.clone()).await?;
         let membership = client.node.status().await?.raft.membership;
 
         // A member may be removed only if the caller is what now runs at its address. The list was read before
@@ -114,16 +114,21 @@ impl Admission {
         self.welcome(id).await
     }
 
-    /// Reads the member list linearizably, and checks that the cluster can admit a node with this [`Record::version`].
-    async fn read_list_for_joiner(&self, version: u32) -> Result<MemberList, Refusal> {
-        let read = self
-            .client
-            .read(move |registry| (registry.member_list().clone(), registry.check_joiner(version)));
-        let (list, version_check) = read.await?;
-        version_check.map_err(|why| Refusal { why, is_final: true })?;
+    /// Reads the member list linearizably, and checks that the cluster can admit a node with this `record`.
+    async fn read_list_for_joiner(&self, record: Record) -> Result<MemberList, Refusal> {
+        let read = self.client.read(move |registry| {
+            let list = registry.member_list();
+            if record.protocol < list.protocol() {
+                return Err(
+                    "the cluster's data needs a newer release of quorate than this node's; upgrade it".into(),
+                );
+            }
+            registry.check_joiner(&record).map(|()| list.clone())
+        });
+        let list = read.await?.map_err(|why| Refusal { why, is_final: true })?;
 
         let is_initialized =
-            list.cluster == self.client.cluster && without_address(&list, &self.known).is_none();
+            self.client.is_initialized(&list) && without_address(&list, &self.known).is_none();
         if !is_initialized {
             return Err("the member list is being initialized".into());
         }
@@ -142,10 +147,9 @@ impl Admission {
         let client = &self.client;
         let own_id = client.node.id();
 
-        // After `Kind::Add`, Raft promotes the node once it has caught up, even if it should take over another member's
-        // seat or be a standby (decision 56). `Kind::Join` prevents that, but every member's release must know it.
-        let has_standbys = client.inspect(|registry| registry.has_standbys()).await?;
-        let mut kind = if has_standbys { Kind::Join } else { Kind::Add };
+        // After `Kind::Add`, Raft would promote the node once it has caught up, even if it should take over another member's
+        // seat or be a standby (decision 56).
+        let mut kind = Kind::Join;
 
         let mut reserved = None;
         let holders: Vec<&Record> = list.members.iter().filter(|member| address.belongs_to(member)).collect();
@@ -169,18 +173,16 @@ impl Admission {
             // prove that for a founder, which is a voter from the start and may have voted without publishing one.
             // A founder that has lost its seat since is a standby.
             let may_have_voted = membership.is_voter(id) || list.standbys.contains(&id.0);
-            let is_unused = holder.version == 0 && !may_have_voted && holder.id != former_id;
+            let is_unused = holder.protocol == 0 && !may_have_voted && holder.id != former_id;
             if is_unused && reserved.is_none() {
                 reserved = Some(id);
                 continue;
             }
 
-            // A learner is replaced in one change if possible. After a separate removal, an interrupted attempt would
+            // A learner is replaced in one change. After a separate removal, an interrupted attempt would
             // leave no trace that the node must not vote.
             let is_only_learner = kind == Kind::AddLearner && holders.len() == 1;
-            let can_replace =
-                is_only_learner && client.inspect(|registry| registry.can_replace_learner()).await?;
-            if can_replace {
+            if is_only_learner {
                 info!(node = %own_id, "replacing node {id}, because the learner at {address} has lost its state");
                 let urls = holder.peer_urls.iter().filter(|url| Address::parse(url).as_ref() == Ok(address));
                 let successor = client.request(kind, holder.id, urls.cloned().collect()).await?;

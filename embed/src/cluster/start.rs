@@ -15,6 +15,7 @@ use super::{
     presence::{Phase, Presence},
     restore, rival,
     store::{self, Found, Loss},
+    upgrade,
 };
 use crate::{
     env::{BoxedFuture, Environment, MachineContext, backup_file::Verified},
@@ -68,6 +69,7 @@ impl Start {
     ) -> Result<AnyMember> {
         let steps = async {
             self.verify_backup().await?;
+            self.until_peers_have_stopped().await;
             loop {
                 let (purpose, context) = self.prepare().await?;
                 let machine = new(context).await?;
@@ -97,6 +99,10 @@ impl Start {
             }
             Ok(())
         })
+    }
+
+    fn until_peers_have_stopped(&self) -> BoxedFuture<'_, ()> {
+        Box::pin(upgrade::until_peers_have_stopped(&self.presence))
     }
 
     /// Continues the start until it needs a state machine. A node without a store first forms or joins a cluster.

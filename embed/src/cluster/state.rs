@@ -7,7 +7,7 @@ use prost::Message as _;
 use quorate_core::NodeId;
 use quorate_storage_redb::Identity;
 
-use crate::{env::RecordedHash, members::Record};
+use crate::{legacy::RecordedHash, members::Record};
 
 const MAGIC: &[u8; 4] = b"QNOD";
 const VERSION: u8 = 1;
@@ -39,7 +39,7 @@ pub(super) struct State {
     /// The address for which the token was drawn. A copy of the directory at another address draws its own.
     #[prost(string, tag = "8")]
     pub(super) token_address: String,
-    /// A hash of the application's state at one log index. It belongs to the state machine.
+    /// It is kept until the log has a confirmation.
     #[prost(message, optional, tag = "9")]
     pub(super) recorded_hash: Option<RecordedHash>,
     /// The ids and addresses of the unlisted members at the time that this directory changed its address. If it is a

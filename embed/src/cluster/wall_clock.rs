@@ -138,7 +138,7 @@ impl WallClock {
             }
         }
 
-        let answers = answers.iter().filter(|reply| reply.status.wall_time > 0).count();
+        let answers = answers.len();
         *self.last() = Some(Attempt { ended: Instant::now(), answers, failure: result.err() });
 
         if self.now(None).is_none() && reminder.is_due("") {
@@ -180,23 +180,13 @@ impl WallClock {
         let has_witness = !clocks.peers.is_empty();
         let confirmed = if has_witness {
             confirm_with_peers(&clocks, answers)?
-        } else if self.may_trust_own_clock(answers) {
+        } else if self.survey.is_sole_voter() {
+            // A sole voter is a quorum, and must not depend on peers that it only lists.
             Estimate::exact(clocks.own)
         } else {
             return Err(NO_ANSWER.into());
         };
         Ok(Reading { began, ended, own: clocks.own, confirmed, has_witness })
-    }
-
-    /// Returns whether this node may use its own clock, given that none of `answers` has a time.
-    fn may_trust_own_clock(&self, answers: &[Reply]) -> bool {
-        // A sole voter is a quorum, and must not depend on peers that it only lists.
-        if self.survey.is_sole_voter() {
-            return true;
-        }
-
-        // Releases up to 0.1.1 answer without a time, and a cluster must serve while it is upgraded from them.
-        !answers.is_empty()
     }
 
     fn last(&self) -> MutexGuard<'_, Option<Attempt>> {
@@ -220,8 +210,7 @@ fn confirm_with_peers(clocks: &Clocks, answers: &[Reply]) -> Result<Estimate, St
 }
 
 fn disagreement(difference: Duration, answers: &[Reply]) -> String {
-    let peer =
-        answers.iter().find(|reply| reply.status.wall_time > 0).map_or("", |reply| &reply.status.address);
+    let peer = answers.first().map_or("", |reply| &reply.status.address);
     format!(
         "the clocks of this node and of {} differ by {} s. Correct the wrong one, or start another member",
         peer.escape_debug(),

@@ -116,6 +116,11 @@ pub(crate) struct Hold {
 }
 
 impl Count {
+    /// Returns whether it knows the voters, which it does from the entry that initializes the member list.
+    pub(crate) const fn has_begun(&self) -> bool {
+        !self.voters.is_empty()
+    }
+
     /// Follows the membership as of `index`. Returns whether that confirms a comparison.
     pub(crate) fn set_members(&mut self, index: u64, voters: &[u64], learners: &[u64]) -> bool {
         let added = learners.iter().filter(|id| !self.learners.contains(id));

@@ -8,8 +8,8 @@ use crate::format::hash::StateHash;
 /// What a replica knows beyond the replicated [`Count`].
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Standing {
-    /// A copy of the replica's count, or `None` before the gate.
-    pub(crate) count: Option<Count>,
+    /// A copy of the replica's count.
+    pub(crate) count: Count,
     /// This replica's hashes at the open comparisons, `None` if it has none. It lacks a comparison that it has skipped,
     /// or that precedes its snapshot.
     pub(crate) own: BTreeMap<u64, Option<StateHash>>,
@@ -75,14 +75,13 @@ impl Standing {
         self.departure.is_some() || self.is_disputed() || self.is_choosing() || !self.is_decided()
     }
 
-    pub(crate) fn is_disputed(&self) -> bool {
-        self.count.as_ref().is_some_and(|count| count.disputed > 0)
+    pub(crate) const fn is_disputed(&self) -> bool {
+        self.count.disputed > 0
     }
 
     /// Returns whether some voter has said in an open comparison that its state is being replaced.
     pub(crate) fn has_voter_aside(&self) -> bool {
-        let open = self.count.iter().flat_map(|count| &count.open);
-        open.flat_map(|comparison| &comparison.reports).any(|report| report.is_aside)
+        self.count.open.iter().flat_map(|comparison| &comparison.reports).any(|report| report.is_aside)
     }
 
     /// Notes that the state differs from a confirmed one. A differing hash adds nothing to an earlier departure.
@@ -126,12 +125,12 @@ impl Standing {
 
         let own = *self.own.get(&comparison)?;
         let hash = if self.is_arbitrary { None } else { own };
-        Some(Report { node, comparison, hash, basis: self.count.as_ref()?.confirmed.index, is_aside: false })
+        Some(Report { node, comparison, hash, basis: self.count.confirmed.index, is_aside: false })
     }
 
     /// Returns a match of `node` that the cluster needs to know of: to promote it, or to ask it for a snapshot.
     pub(crate) fn due_match(&self, node: u64) -> Option<Matched> {
-        let count = self.count.as_ref()?;
+        let count = &self.count;
         if self.departure.is_some() || self.matched == 0 {
             return None;
         }
@@ -150,8 +149,7 @@ impl Standing {
 
     /// Returns whether `node` is a learner that needs a new comparison to prove its state.
     pub(crate) fn needs_comparison(&self, node: u64) -> bool {
-        let Some(count) = &self.count else { return false };
-        let Some(&added) = count.unproven.get(&node) else { return false };
+        let Some(&added) = self.count.unproven.get(&node) else { return false };
 
         // Only a comparison that follows the learner's admission proves anything.
         self.matched <= added && !self.has_compared_since(added + 1) && !self.is_in_doubt()
@@ -163,12 +161,12 @@ impl Standing {
     }
 
     /// Returns the index of the latest confirmation, or 0.
-    pub(crate) fn confirmed(&self) -> u64 {
-        self.count.as_ref().map_or(0, |count| count.confirmed.index)
+    pub(crate) const fn confirmed(&self) -> u64 {
+        self.count.confirmed.index
     }
 
-    pub(crate) fn hold(&self) -> Option<&Hold> {
-        self.count.as_ref()?.hold.as_ref()
+    pub(crate) const fn hold(&self) -> Option<&Hold> {
+        self.count.hold.as_ref()
     }
 
     /// Returns whether one member's state is being chosen.
@@ -195,12 +193,12 @@ impl Standing {
     }
 
     pub(crate) fn voters(&self) -> Vec<u64> {
-        self.count.as_ref().map(|count| count.voters.clone()).unwrap_or_default()
+        self.count.voters.clone()
     }
 
     /// Returns the voters that have not voted on `step`.
     pub(crate) fn voters_without(&self, step: Step) -> Vec<u64> {
-        let Some(count) = &self.count else { return Vec::new() };
+        let count = &self.count;
         let has_voted =
             |vote: &Vote| vote.is_aside || vote.failures.iter().any(|failure| failure.step == step);
         count
@@ -213,7 +211,7 @@ impl Standing {
 
     /// Returns the count, if `node` is a voter.
     fn count_of_voter(&self, node: u64) -> Option<&Count> {
-        self.count.as_ref().filter(|count| count.voters.contains(&node))
+        self.count.voters.contains(&node).then_some(&self.count)
     }
 
     /// Returns the vote of `node`, unless the count has it.

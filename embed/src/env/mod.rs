@@ -30,7 +30,7 @@ use std::pin::Pin;
 pub(crate) use environment::{Clock, Disk, Environment, Handler, Network, Random, StateDir};
 pub(crate) use health::Probe;
 pub use health::{Health, Role, Status};
-pub(crate) use machine::{MachineContext, RecordedHash};
+pub(crate) use machine::MachineContext;
 pub(crate) use random::SystemRandom;
 
 /// A future that a function without type parameters has boxed. It is compiled once, in this crate, whereas an

@@ -199,12 +199,8 @@ fn is_temporary_name(candidate: &OsStr, final_name: &OsStr) -> bool {
     let suffix = candidate.as_encoded_bytes().strip_prefix(final_name.as_encoded_bytes());
     let middle = suffix.and_then(|suffix| suffix.strip_suffix(b".partial"));
 
-    match middle {
-        Some([b'.', random @ ..]) => random.len() == 16 && random.iter().all(u8::is_ascii_hexdigit),
-        // Up to 0.1.2, the name had no random part.
-        Some([]) => true,
-        _ => false,
-    }
+    let Some([b'.', random @ ..]) = middle else { return false };
+    random.len() == 16 && random.iter().all(u8::is_ascii_hexdigit)
 }
 
 fn directory_of(file: &Path) -> &Path {

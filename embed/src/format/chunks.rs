@@ -10,7 +10,7 @@ use quorate_core::{Sink, StateError};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
-    Formats, codec,
+    codec,
     fingerprint::Fingerprint,
     stream::{BUFFER_BYTES, stream},
 };
@@ -34,10 +34,9 @@ impl Chunks {
     /// Returns `None` in every other case. [`codec::round_trip`] then tells an error from a harmless difference.
     pub(crate) fn verified<T: Serialize + DeserializeOwned>(
         value: &T,
-        formats: Formats,
         accepts: impl FnOnce(&T) -> bool,
     ) -> Option<Self> {
-        let (fingerprint, version) = codec::inspect(value, formats).ok()?;
+        let (fingerprint, version) = codec::inspect(value).ok()?;
         let mut first = Self::encode(version, value)?;
 
         // Decoding consumes the pieces of `first`, and leaves its length and checksum.
@@ -120,10 +119,7 @@ mod tests {
     fn the_bytes_are_those_of_the_plain_encoding() {
         for value in [text(0), text(100_000), text(2 * KEPT_BYTES)] {
             let mut bytes = Vec::new();
-            Chunks::verified(&value, Formats::All, |copy| *copy == value)
-                .unwrap()
-                .write_to(&mut bytes)
-                .unwrap();
+            Chunks::verified(&value, |copy| *copy == value).unwrap().write_to(&mut bytes).unwrap();
             assert!(bytes == codec::encode(&value).unwrap());
         }
     }
@@ -136,9 +132,9 @@ mod tests {
             lost: u8,
         }
 
-        assert!(Chunks::verified(&Lossy { lost: 1 }, Formats::All, |_| true).is_none());
-        assert!(Chunks::verified(&Lossy { lost: 0 }, Formats::All, |_| false).is_none());
-        assert!(Chunks::verified(&Lossy { lost: 0 }, Formats::All, |_| true).is_some());
+        assert!(Chunks::verified(&Lossy { lost: 1 }, |_| true).is_none());
+        assert!(Chunks::verified(&Lossy { lost: 0 }, |_| false).is_none());
+        assert!(Chunks::verified(&Lossy { lost: 0 }, |_| true).is_some());
     }
 
     #[test]
@@ -153,7 +149,7 @@ mod tests {
         }
 
         let value = Changing(Cell::new('a'), text(2 * KEPT_BYTES));
-        assert!(Chunks::verified(&value, Formats::All, |_| true).is_some());
-        assert!(Chunks::verified(&value, Formats::All, |_| value.0.replace('b') == 'a').is_none());
+        assert!(Chunks::verified(&value, |_| true).is_some());
+        assert!(Chunks::verified(&value, |_| value.0.replace('b') == 'a').is_none());
     }
 }

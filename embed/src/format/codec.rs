@@ -57,7 +57,7 @@ pub enum CodecError {
 /// If the value's `Serialize` implementation fails, or the value is [too deep](crate::App#encoding).
 pub fn encode<T: Serialize>(value: &T) -> Result<Bytes, CodecError> {
     let mut bytes = Vec::with_capacity(64);
-    write(value, Formats::All, &mut bytes)?;
+    write(value, &mut bytes)?;
     Ok(bytes.into())
 }
 
@@ -93,15 +93,6 @@ fn decode_message_pack<T: DeserializeOwned>(body: &[u8]) -> Result<T, CodecError
     }
 }
 
-/// The formats that every member of the cluster can read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(unreachable_pub, reason = "`Replicate` needs it, which Rust overlooks before 1.95")]
-pub enum Formats {
-    /// A member runs the first release of this crate.
-    First,
-    All,
-}
-
 /// The value that an encoding decodes as, which is equal to the original.
 pub(crate) struct Decoded<T> {
     pub(crate) copy: T,
@@ -110,28 +101,19 @@ pub(crate) struct Decoded<T> {
 }
 
 /// Encodes a command, and checks that it decodes as an equal value.
-pub(crate) fn encode_command<T: Serialize + DeserializeOwned>(
-    command: &T,
-    formats: Formats,
-) -> Result<Bytes, CodecError> {
+pub(crate) fn encode_command<T: Serialize + DeserializeOwned>(command: &T) -> Result<Bytes, CodecError> {
     let mut bytes = Vec::with_capacity(COMMAND_CAPACITY);
-    let decode = |bytes: &[u8]| match formats {
-        // The first release decodes from a reader.
-        Formats::First => read_tracked(bytes, &mut Track::new()),
-        Formats::All => decode(bytes),
-    };
-
-    round_trip(command, formats, &mut bytes, decode)?;
+    write_command(command, &mut bytes)?;
     Ok(bytes.into())
 }
 
-/// Like [`encode_command`], for a command that no node of the first release will read. Replaces what `out` holds.
+/// Like [`encode_command`], but replaces what `out` holds.
 pub(crate) fn write_command<T: Serialize + DeserializeOwned>(
     command: &T,
     out: &mut Vec<u8>,
 ) -> Result<(), CodecError> {
     out.clear();
-    round_trip(command, Formats::All, out, decode)?;
+    round_trip(command, out, decode)?;
     Ok(())
 }
 
@@ -139,11 +121,10 @@ pub(crate) fn write_command<T: Serialize + DeserializeOwned>(
 /// input as the later decoding: a `Deserialize` that borrows works with [`decode`] and fails with [`read`].
 pub(crate) fn round_trip<T: Serialize + DeserializeOwned>(
     value: &T,
-    formats: Formats,
     out: &mut Vec<u8>,
     decode: impl Fn(&[u8]) -> Result<T, CodecError>,
 ) -> Result<Decoded<T>, CodecError> {
-    let (fingerprint, version) = inspect(value, formats)?;
+    let (fingerprint, version) = inspect(value)?;
     let start = out.len();
 
     let mut attempt = |version| {
@@ -193,7 +174,7 @@ pub(crate) fn altered<T: Serialize>(value: &T, copy: &T) -> CodecError {
 /// Appends a reply to `out`, or else the reason why it would not reach the caller unchanged.
 pub(crate) fn write_reply<T: Serialize + DeserializeOwned>(reply: &T, out: &mut Vec<u8>) {
     let start = out.len();
-    let why = match round_trip(reply, Formats::All, out, decode) {
+    let why = match round_trip(reply, out, decode) {
         Ok(_) => return,
         Err(CodecError::Encode(why) | CodecError::Decode(why)) => why,
         Err(error) => error.to_string(),
@@ -291,26 +272,17 @@ pub(crate) fn subject(path: &str) -> String {
     if path.is_empty() { "it".to_owned() } else { format!("`{path}`") }
 }
 
-pub(crate) fn write<T: Serialize>(value: &T, formats: Formats, out: impl Write) -> Result<(), CodecError> {
-    let (_, version) = inspect(value, formats)?;
+pub(crate) fn write<T: Serialize>(value: &T, out: impl Write) -> Result<(), CodecError> {
+    let (_, version) = inspect(value)?;
     write_as(version, value, out)
 }
 
 /// Returns the fingerprint of `value` and the version that it needs. Checks its depth, which MessagePack does not.
-pub(super) fn inspect<T: Serialize>(value: &T, formats: Formats) -> Result<(Fingerprint, u8), CodecError> {
+pub(super) fn inspect<T: Serialize>(value: &T) -> Result<(Fingerprint, u8), CodecError> {
     let fingerprint = Fingerprint::of(value).map_err(unencodable)?;
-    if !fingerprint.has_empty_some {
-        return Ok((fingerprint, MESSAGE_PACK));
-    }
 
-    // MessagePack would turn that `Some` into `None`.
-    match formats {
-        Formats::All => Ok((fingerprint, TAGGED)),
-        Formats::First => Err(unencodable(
-            "it contains `Some(None)`, `Some(())` or an optional JSON `null`, which a member with an older \
-             release of quorate cannot read; upgrade every member first",
-        )),
-    }
+    // MessagePack would turn such a `Some` into `None`.
+    Ok((fingerprint, if fingerprint.has_empty_some { TAGGED } else { MESSAGE_PACK }))
 }
 
 pub(super) fn write_as<T: Serialize>(version: u8, value: &T, mut out: impl Write) -> Result<(), CodecError> {

@@ -71,8 +71,7 @@ impl Envelope {
         out.into()
     }
 
-    /// Records how often the clock had been reset when `wall` was confirmed. The count replaces a byte of the seed, so
-    /// that releases without resets can read the envelope.
+    /// Records how often the clock had been reset when `wall` was confirmed. The count replaces a byte of the seed.
     pub(crate) const fn after_resets(self, resets: u64) -> Self {
         Self { seed: (self.seed & !0xff) | (resets & 0xff), ..self }
     }

@@ -15,7 +15,7 @@ pub(crate) const CONTROL: u8 = 0xfd;
 /// Starts the text that takes the place of a reply that could not be encoded.
 pub(crate) const FAILURE: u8 = 0xfc;
 
-/// In a snapshot, precedes the hash of the state.
+/// In a [`legacy`](crate::legacy) snapshot, precedes the hash of the state.
 pub(crate) const STATE_HASH: u8 = 0xfb;
 
 /// Starts an [envelope](super::envelope). Alone, it is the reply to a command whose fence does not match its entry.

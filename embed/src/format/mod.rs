@@ -13,6 +13,7 @@
 //! | `batch` | Joins several commands, or their replies |
 //! | `envelope` | Carries the time, a seed and a fence through the log |
 //! | `keyed` | Carries a command's idempotency key |
+//! | `message` | Frames a protobuf message in a snapshot |
 //! | `stream` | Adapts a snapshot's source and sink to `std::io` |
 
 pub(crate) mod batch;
@@ -23,6 +24,7 @@ pub(crate) mod fingerprint;
 pub(crate) mod hash;
 pub(crate) mod keyed;
 pub(crate) mod markers;
+pub(crate) mod message;
 pub(crate) mod names;
 pub(crate) mod print;
 pub(crate) mod row;
@@ -34,4 +36,4 @@ mod walk;
 pub(crate) mod weight;
 
 pub use codec::{CodecError, decode, encode};
-pub(crate) use codec::{Formats, encode_command, printable, refusal_in, write_command};
+pub(crate) use codec::{encode_command, printable, refusal_in, write_command};

@@ -34,8 +34,7 @@ pub(crate) struct RowHasher {
 }
 
 impl RowHasher {
-    /// Hashes `value`, whose encoding is `encoded`. Release 0.1.2 counts every variant, so `ignores_defaults` must be
-    /// off while a member may run that.
+    /// Hashes `value`, whose encoding is `encoded`. `ignores_defaults` is off only in [`legacy`](crate::legacy) entries.
     pub(crate) fn hash<V: Serialize + DeserializeOwned>(
         &mut self,
         value: &V,

@@ -8,8 +8,8 @@ use super::{
     Change, Kind, MemberList, MembershipError, Outcome, RaftMembers, Receipt, Record, Request, Update,
 };
 
-/// The initial cluster version. Every release supports command formats up to this one.
-pub const FIRST_VERSION: u32 = 2;
+/// The protocol of a list that has never been raised. It is stored as 0.
+const UNRAISED: u32 = 2;
 
 /// Number of completed requests whose outcome is kept for their callers.
 const OUTCOMES: usize = 16;
@@ -20,7 +20,7 @@ impl MemberList {
     pub const fn new() -> Self {
         Self {
             cluster: 0,
-            raised_version: 0,
+            raised_protocol: 0,
             index: 0,
             next_id: 0,
             members: Vec::new(),
@@ -33,17 +33,23 @@ impl MemberList {
         }
     }
 
-    /// Returns the cluster version: the newest command format that all members support. It never decreases.
+    /// Returns the cluster's protocol, which decides what its entries mean. It rises once all members have published a
+    /// higher one, and never decreases.
     #[must_use]
-    pub const fn version(&self) -> u32 {
-        if self.raised_version > FIRST_VERSION { self.raised_version } else { FIRST_VERSION }
+    pub const fn protocol(&self) -> u32 {
+        if self.raised_protocol > UNRAISED { self.raised_protocol } else { UNRAISED }
     }
 
-    /// Returns whether the list has anything that release 0.1.2 cannot store.
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn has_marks(&self) -> bool {
-        !self.joining.is_empty() || !self.standbys.is_empty()
+    /// Raises the protocol, whatever the members have published. No node that lacks it may be able to connect.
+    pub const fn raise_to(&mut self, protocol: u32) {
+        if protocol > self.protocol() {
+            self.raised_protocol = protocol;
+        }
+    }
+
+    /// Returns the members that have published their records.
+    pub fn started(&self) -> impl Iterator<Item = &Record> {
+        self.members.iter().filter(|member| member.protocol > 0)
     }
 
     /// Updates the list to match the Raft membership that was committed at `index`.
@@ -70,12 +76,13 @@ impl MemberList {
 
     fn change(&mut self, update: &Update) -> Result<Receipt, MembershipError> {
         let is_ours = update.cluster != 0 && update.cluster == self.cluster;
+        let is_initialized = is_ours && update.protocol <= self.protocol();
         match &update.change {
-            Some(Change::Initialize(raft)) => self.initialize(update.cluster, raft),
-            _ if !is_ours => return Err(MembershipError::Busy),
+            Some(Change::Initialize(raft)) => self.initialize(update, raft)?,
+            _ if !is_initialized => return Err(MembershipError::Busy),
             Some(Change::Publish(record)) => self.publish(record)?,
             Some(Change::Claim(record)) => {
-                let has_published = self.member_mut(record.id)?.version > 0;
+                let has_published = self.member_mut(record.id)?.protocol > 0;
                 if has_published {
                     return Err(MembershipError::AlreadyClaimed);
                 }
@@ -101,7 +108,7 @@ impl MemberList {
     pub fn is_valid(&self) -> bool {
         let Self {
             cluster: _,
-            raised_version,
+            raised_protocol,
             index: _,
             next_id,
             members,
@@ -130,7 +137,7 @@ impl MemberList {
         };
         let is_member = |id: &u64| members.iter().any(|member| member.id == *id);
 
-        let is_version_valid = *raised_version == 0 || *raised_version > FIRST_VERSION;
+        let is_protocol_valid = *raised_protocol == 0 || *raised_protocol > UNRAISED;
         let are_members_valid = members.iter().all(valid_member) && members.is_sorted_by(|a, b| a.id < b.id);
         let is_pending_valid = pending.as_ref().is_none_or(valid_request);
         let are_outcomes_valid = outcomes.len() <= OUTCOMES
@@ -139,7 +146,7 @@ impl MemberList {
         let are_marks_valid =
             joining.iter().chain(standbys).all(is_member) && absent.iter().all(|id| standbys.contains(id));
 
-        is_version_valid && are_members_valid && is_pending_valid && are_outcomes_valid && are_marks_valid
+        is_protocol_valid && are_members_valid && is_pending_valid && are_outcomes_valid && are_marks_valid
     }
 
     /// Makes the list match `raft`, unless it already reflects a later membership.
@@ -174,7 +181,7 @@ impl MemberList {
         self.joining.retain(|id| raft.learners.contains(id));
         self.standbys.retain(|id| raft.learners.contains(id) || raft.voters.contains(id));
         self.absent.retain(|id| self.standbys.contains(id));
-        self.raise_version();
+        self.raise_to_common();
     }
 
     /// Returns the record of a new member. If the pending request has added it, the peer URLs come from there.
@@ -186,17 +193,26 @@ impl MemberList {
         Record { id, peer_urls, ..Record::default() }
     }
 
-    /// Initializes the list for `cluster`. This is needed when the log is new, was restored from a backup, or
-    /// was written by a release that kept no list.
-    fn initialize(&mut self, cluster: u64, raft: &RaftMembers) {
-        if self.cluster != cluster {
+    /// Initializes the list for the update's cluster and protocol. This is needed when the log is new, was restored from
+    /// a backup, or is opened by a release that no longer serves at its protocol.
+    fn initialize(&mut self, update: &Update, raft: &RaftMembers) -> Result<(), MembershipError> {
+        if self.cluster != update.cluster {
             if self.cluster != 0 {
-                // Discard the other cluster's members. Keep the version, since the state may already use it.
-                *self = Self { requests: self.requests, raised_version: self.raised_version, ..Self::new() };
+                // Discard the other cluster's members. Keep the protocol, since the state may already use it.
+                *self =
+                    Self { requests: self.requests, raised_protocol: self.raised_protocol, ..Self::new() };
             }
-            self.cluster = cluster;
+            self.cluster = update.cluster;
         }
+
+        // The state machine may take the voters from the entry that raises the protocol, so they must be current.
+        if update.protocol > self.protocol() && raft.index < self.index {
+            return Err(MembershipError::Busy);
+        }
+
+        self.raise_to(update.protocol);
         self.adopt(raft);
+        Ok(())
     }
 
     fn publish(&mut self, record: &Record) -> Result<(), MembershipError> {
@@ -209,13 +225,13 @@ impl MemberList {
         }
 
         *known = record;
-        self.raise_version();
+        self.raise_to_common();
         Ok(())
     }
 
     fn publish_on_behalf(&mut self, record: &Record) -> Result<(), MembershipError> {
         let known = self.member_mut(record.id)?;
-        if known.version == 0 && known.peer_urls.is_empty() {
+        if known.protocol == 0 && known.peer_urls.is_empty() {
             let Record { peer_urls, client_urls, .. } = normalize(record.clone());
             known.peer_urls = peer_urls;
             known.client_urls = client_urls;
@@ -278,7 +294,7 @@ impl MemberList {
         if is_absent {
             self.absent.push(id);
         }
-        self.raise_version();
+        self.raise_to_common();
         Ok(Receipt { number: 0, id })
     }
 
@@ -310,19 +326,11 @@ impl MemberList {
         }
     }
 
-    /// Raises the version to the newest format that all members have reported, except for absent ones.
-    fn raise_version(&mut self) {
-        let common = self
-            .members
-            .iter()
-            .filter(|member| !self.absent.contains(&member.id))
-            .map(|member| member.version)
-            .min();
-        if let Some(version) = common
-            && version > self.version()
-        {
-            self.raised_version = version;
-        }
+    /// Raises the protocol to the newest that all members have published, except for absent ones.
+    fn raise_to_common(&mut self) {
+        let present = self.members.iter().filter(|member| !self.absent.contains(&member.id));
+        let common = present.map(|member| member.protocol).min();
+        self.raise_to(common.unwrap_or(0));
     }
 }
 
@@ -384,7 +392,7 @@ mod tests {
         };
         MemberList {
             cluster: 7,
-            raised_version: 3,
+            raised_protocol: 3,
             index: 9,
             next_id: 5,
             members: vec![member(1, &["a", "b"]), member(3, &[])],
@@ -409,9 +417,40 @@ mod tests {
             (MemberList { next_id: u64::MAX, pending: None, ..valid() }, Change::Request(add)),
         ] {
             let mut list = before.clone();
-            let result = list.apply(&Update { cluster: 7, term: 0, change: Some(change) });
+            let result = list.apply(&Update { cluster: 7, change: Some(change), ..Update::default() });
             assert!(matches!(result, Err(MembershipError::Invalid(_))), "{result:?}");
             assert_eq!(list, before);
+        }
+    }
+
+    fn update(protocol: u32, change: Change) -> Update {
+        Update { cluster: 7, term: 0, change: Some(change), protocol }
+    }
+
+    fn publish(id: u64, protocol: u32) -> Change {
+        Change::Publish(Record { id, protocol, ..Record::default() })
+    }
+
+    #[test]
+    fn an_older_list_is_raised_at_once_and_before_any_other_update() {
+        let initialize = |index| {
+            Change::Initialize(RaftMembers { index, voters: vec![1, 3], learners: vec![], next_id: 5 })
+        };
+        let mut list = valid();
+        assert_eq!(list.apply(&update(5, publish(1, 5))), Err(MembershipError::Busy));
+        assert_eq!(list.apply(&update(5, initialize(8))), Err(MembershipError::Busy));
+        assert_eq!(list, valid());
+
+        list.apply(&update(5, initialize(9))).unwrap();
+        assert_eq!(list.protocol(), 5);
+    }
+
+    #[test]
+    fn a_newer_protocol_waits_for_every_member_and_never_decreases() {
+        let mut list = MemberList { raised_protocol: 5, ..valid() };
+        for (id, protocol, expected) in [(1, 6, 5), (3, 5, 5), (3, 7, 6), (1, 5, 6)] {
+            list.apply(&update(5, publish(id, protocol))).unwrap();
+            assert_eq!(list.protocol(), expected, "node {id} with {protocol}");
         }
     }
 
@@ -419,7 +458,7 @@ mod tests {
     fn impossible_lists_are_invalid() {
         assert!(valid().is_valid() && MemberList::new().is_valid());
         let wrong: [fn(&mut MemberList); 12] = [
-            |list| list.raised_version = FIRST_VERSION,
+            |list| list.raised_protocol = UNRAISED,
             |list| list.next_id = 3,
             |list| list.members.reverse(),
             |list| list.members[1].id = 1,

@@ -22,7 +22,7 @@ pub use control::{
     Controllers, Expelled, Link, NewStore, Options, PeerControl, Peers, SaveMembers, addresses, outcome,
 };
 pub use error::MembershipError;
-pub use list::{FIRST_VERSION, host_ports};
+pub use list::host_ports;
 pub use wire::{Change, Kind, MemberList, Outcome, RaftMembers, Receipt, Record, Request, Update};
 
 /// A state machine that contains a [`MemberList`].
@@ -31,19 +31,22 @@ pub use wire::{Change, Kind, MemberList, Outcome, RaftMembers, Receipt, Record, 
 /// [`MemberList::apply`], and includes the list in its snapshots and hashes. It must reject an update whose
 /// [`term`](Update::term) is neither 0 nor the term of its log entry.
 pub trait Registry: StateMachine<Command = Bytes> {
-    /// The newest command format that this release supports; at least [`FIRST_VERSION`].
-    const VERSION: u32;
+    /// The newest [protocol](MemberList::protocol) that this release supports.
+    const PROTOCOL: u32;
 
-    /// Returns the version that this replica publishes, which is lower only if it imitates an older release.
-    fn supported_version(&self) -> u32 {
-        Self::VERSION
+    /// The oldest one at which it serves. A new cluster starts at this one, and older data is raised to it.
+    const OLDEST_PROTOCOL: u32;
+
+    /// Returns the protocol that this replica publishes, which differs only if a test imitates another release.
+    fn supported_protocol(&self) -> u32 {
+        Self::PROTOCOL
     }
 
-    /// Checks whether a node that supports `version` may join. The default admits every node.
+    /// Checks whether a node with this record may join, given that it supports the protocol. The default admits it.
     ///
     /// # Errors
     /// The reason why the node cannot apply this state, which ends its attempt to join.
-    fn check_joiner(&self, _version: u32) -> Result<(), String> {
+    fn check_joiner(&self, _record: &Record) -> Result<(), String> {
         Ok(())
     }
 
@@ -54,18 +57,6 @@ pub trait Registry: StateMachine<Command = Bytes> {
     /// `cluster`.
     fn has_accepted_writes(&self, _cluster: u64) -> bool {
         true
-    }
-
-    /// Returns whether every member's release can replace a learner in one [change](Kind::AddLearner).
-    #[doc(hidden)]
-    fn can_replace_learner(&self) -> bool {
-        false
-    }
-
-    /// Returns whether every member's release knows [`Kind::Join`] and standbys.
-    #[doc(hidden)]
-    fn has_standbys(&self) -> bool {
-        false
     }
 
     /// Returns whether the learner `id` has shown that its state is right, so that it may be promoted.

@@ -8,9 +8,9 @@ pub struct MemberList {
     /// The cluster that the members belong to, or 0 until the list is initialized.
     #[prost(uint64, tag = "1")]
     pub cluster: u64,
-    /// The cluster version if it has been raised, otherwise 0. See [`MemberList::version`].
+    /// The [protocol](MemberList::protocol) if it has been raised, otherwise 0.
     #[prost(uint32, tag = "2")]
-    pub(crate) raised_version: u32,
+    pub(crate) raised_protocol: u32,
     /// The log index of the Raft membership that the list reflects.
     #[prost(uint64, tag = "3")]
     pub(crate) index: u64,
@@ -54,9 +54,12 @@ pub struct Record {
     /// Where clients reach the member. Sorted, without duplicates.
     #[prost(string, repeated, tag = "4")]
     pub client_urls: Vec<String>,
-    /// The newest command format that the member supports, or 0 until it has published its record.
+    /// The newest protocol that the member supports, or 0 until it has published its record.
     #[prost(uint32, tag = "5")]
-    pub version: u32,
+    pub protocol: u32,
+    /// The [`VERSION`](crate::App::VERSION) of its application, or 0 if it has published none.
+    #[prost(uint32, tag = "6")]
+    pub app_version: u32,
 }
 
 /// A command that changes a [`MemberList`].
@@ -71,13 +74,16 @@ pub struct Update {
     /// The change, or `None` if this release does not know it.
     #[prost(oneof = "Change", tags = "3, 4, 5, 6, 7, 8, 9")]
     pub change: Option<Change>,
+    /// The [oldest protocol](super::Registry::OLDEST_PROTOCOL) of the proposer's release.
+    #[prost(uint32, tag = "10")]
+    pub protocol: u32,
 }
 
 /// The kinds of [`Update`].
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 #[non_exhaustive]
 pub enum Change {
-    /// Initializes a list that is empty or belongs to another cluster.
+    /// Initializes a list that is empty, belongs to another cluster, or has an older protocol than the update.
     #[prost(message, tag = "3")]
     Initialize(RaftMembers),
     /// Publishes a member's own record. Empty `peer_urls` keep the stored ones.
@@ -144,18 +150,15 @@ pub enum Kind {
     /// Adds a learner that is promoted once it has caught up.
     Add = 1,
     /// Adds a learner. If the request has the id and a URL of a learner, the same change removes that one.
-    /// Release e683e6d6 and older reject such a request, so propose it only once every member is upgraded.
     AddLearner = 2,
     /// Makes a learner a voter.
     Promote = 3,
     /// Removes a member.
     Remove = 4,
-    /// Like `Add`, but the learner is promoted only once the registry [allows it](super::Registry::may_vote). Release
-    /// 0.1.2 and older reject such a request.
+    /// Like `Add`, but the learner is promoted only once the registry [allows it](super::Registry::may_vote).
     #[doc(hidden)]
     Join = 5,
-    /// Marks a member as a standby. This takes effect at once, and needs
-    /// [standbys](super::Registry::has_standbys).
+    /// Marks a member as a standby. This takes effect at once.
     #[doc(hidden)]
     StandBy = 6,
     /// Likewise, marks a member as a standby that has long been silent.

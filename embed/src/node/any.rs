@@ -94,7 +94,6 @@ impl AnyNode {
             members: member.client.clone(),
             views: member.views.clone(),
             monitor,
-            file: member.node_file(),
             survey: member.survey(),
             member_problems: member.problems.clone(),
             policy: options.policy,
@@ -118,7 +117,6 @@ impl AnyNode {
             is_stalled: Flag::default(),
             is_stuck: Flag::default(),
             is_stopping: Flag::default(),
-            is_hash_arbitrary: false.into(),
         });
 
         shared.guard.attach(&shared);
@@ -138,6 +136,11 @@ impl AnyNode {
             // The log has the verdict on a skipped step by now.
             if let Some(dir) = &node.shared.dir {
                 skip_file::remove(dir);
+            }
+
+            // The confirmation checks every later replay.
+            if node.shared.monitor.standing().confirmed() > 0 {
+                node.member.forget_recorded_hash().await;
             }
 
             node.shared.has_started.set(true);
@@ -337,10 +340,8 @@ impl AnyNode {
         // Wait for open verdicts: the next release could not tell what this one does at an undecided step.
         let _still_undecided = timeout(shared.policy.tick, shared.monitor.until_decided()).await;
 
-        if shared.monitor.confirms() && shared.policy.compares {
+        if shared.policy.compares {
             shared.confirm_before_shutdown().await;
-        } else {
-            shared.record_hash().await;
         }
 
         // The next release may not reproduce this one's state, and a sole node has nobody to fetch it from.

@@ -7,18 +7,21 @@ use quorate_core::Index;
 use tokio::time::{sleep, timeout};
 use tracing::{error, warn};
 
-use super::{
-    divergence::TICKS_PER_COMPARISON,
-    shared::{NodeShared, POLL},
-};
+use super::shared::{NodeShared, POLL};
 use crate::{
-    confirm::{Cause, Count, Standing},
+    confirm::{Cause, Standing},
     problem::{Problem, ProblemKind},
     replica::Control,
 };
 
 /// A start or a shutdown waits this many ticks for the members' reports. They may be busy, or repairing their states.
 const REPORT_TICKS: u32 = 3;
+
+/// The pause between two hashes is at least this many times as long as a hash takes.
+const PAUSE_PER_HASH: u32 = 100;
+
+/// Replicas are compared at least once in this many ticks.
+pub(super) const TICKS_PER_COMPARISON: u32 = 10;
 
 pub(super) fn dispute() -> Problem {
     Problem::new(
@@ -198,7 +201,15 @@ impl NodeShared {
     }
 
     fn is_deadlocked(&self) -> bool {
-        self.monitor.standing().count.as_ref().is_some_and(Count::is_deadlocked)
+        self.monitor.standing().count.is_deadlocked()
+    }
+
+    async fn has_arbitrary_hash(&self) -> bool {
+        self.read_slowly(|replica| replica.has_arbitrary_hash()).await == Some(true)
+    }
+
+    pub(super) fn check_interval(&self) -> Duration {
+        self.policy.tick.max(self.monitor.hashed().took.saturating_mul(PAUSE_PER_HASH))
     }
 
     // ---- tasks ----
@@ -233,11 +244,11 @@ impl NodeShared {
     }
 
     /// Opens a comparison whenever the state has changed, and otherwise checks that it has stayed the same.
-    pub(super) async fn compare_in_the_log(&self) {
+    pub(super) async fn compare_forever(&self) {
         let mut waited = 0;
         for round in (1..=TICKS_PER_COMPARISON).cycle() {
             sleep(self.check_interval()).await;
-            let Some(count) = self.monitor.standing().count.clone() else { continue };
+            let count = self.monitor.standing().count.clone();
             let changed_at = self.monitor.changed_at();
 
             let is_at_rest = changed_at <= count.confirmed.index;

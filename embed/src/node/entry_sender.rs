@@ -6,10 +6,13 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::{Entry, StateMachine, sessions::Sessions};
+use quorate_core::{
+    Entry, StateMachine,
+    sessions::{self, Sessions},
+};
 use quorate_runtime_tokio::{
     self as runtime, AnyMachine, AnyReply, ProposeError,
-    sessions::{self, Failure, Propose, SessionError},
+    sessions::{Client, Failure, Propose, SessionError},
 };
 use tokio::{
     sync::oneshot,
@@ -48,7 +51,7 @@ impl Call {
 
 pub(super) struct EntrySender {
     raft: runtime::Node<AnyMachine>,
-    session: sessions::Client<Opaque, Proposer>,
+    session: Client<Opaque, Proposer>,
     /// How long a call may take, for messages.
     timeout: Duration,
     pub(super) envelopes: EnvelopeWriter,
@@ -59,7 +62,7 @@ impl EntrySender {
         let proposer = Proposer { raft: raft.clone(), monitor: envelopes.monitor.clone() };
 
         // These sessions never expire by time, so they need no clock. Each call has its own deadline.
-        let session = sessions::Client::new(proposer).clock(|| 0).timeout(Duration::MAX);
+        let session = Client::new(proposer).clock(|| 0).timeout(Duration::MAX);
         Self { raft, session, timeout, envelopes }
     }
 

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::{
     cluster::{Survey, WallClock},
-    format::{Formats, envelope::Envelope, markers::KEYED},
+    format::{envelope::Envelope, markers::KEYED},
     state::{Kind, Monitor},
 };
 
@@ -38,14 +38,9 @@ impl EnvelopeWriter {
         Self { clock, survey, monitor, uses_context: kind.uses_context(), is_typed: kind.is_typed() }
     }
 
-    /// Returns whether the application can read the time, and all members can read an envelope.
-    pub(super) fn needs_time(&self) -> bool {
-        self.uses_context && self.monitor.formats() == Formats::All
-    }
-
     /// Returns `None` if a command must wait for [`EnvelopeWriter::until_confirmed`].
     pub(super) fn time(&self) -> Option<ConfirmedTime> {
-        if !self.needs_time() {
+        if !self.uses_context {
             return Some(ConfirmedTime { wall: None, resets: 0 });
         }
 
@@ -65,7 +60,7 @@ impl EnvelopeWriter {
         self.is_typed && command.first() == Some(&KEYED)
     }
 
-    /// Adds an envelope if the application or the command needs one, and all members can read it.
+    /// Adds an envelope if the application or the command needs one.
     pub(super) fn seal(&self, contents: Bytes, time: ConfirmedTime) -> Bytes {
         if time.wall.is_some() || self.has_key(&contents) {
             return self.enclose(&contents, Term(0), time);
@@ -97,7 +92,7 @@ impl EnvelopeWriter {
 
             if self.time().is_none() {
                 self.until_confirmed().await;
-            } else if self.needs_time() {
+            } else if self.uses_context {
                 self.clock.refresh().await;
             }
         }

@@ -13,8 +13,7 @@ use quorate_runtime_tokio::{BoxFuture, SnapshotGuard};
 
 use super::{
     backup::LeavingRoom,
-    confirmation::Unconfirmed,
-    divergence::TICKS_PER_COMPARISON,
+    confirmation::{TICKS_PER_COMPARISON, Unconfirmed},
     large_state::{self, LARGE_STATE_BYTES},
     shared::{CheckPolicy, NodeShared},
 };
@@ -54,7 +53,7 @@ impl Guard {
 
 impl SnapshotGuard for Guard {
     fn approve(&self, at: Index, is_for_peer: bool) -> BoxFuture<Result<(), String>> {
-        let needs_confirmation = self.is_enabled() && self.monitor.confirms();
+        let needs_confirmation = self.is_enabled();
         let node = self.node();
         let is_withdrawn = self.monitor.is_withdrawn.get();
 
@@ -97,7 +96,7 @@ impl SnapshotGuard for Guard {
     }
 
     fn obsolete_through(&self) -> Index {
-        let obsolete = self.monitor.standing().count.as_ref().map_or(0, |count| count.obsolete);
+        let obsolete = self.monitor.standing().count.obsolete;
         Index(obsolete.max(self.obsolete.load(Relaxed)))
     }
 
@@ -119,7 +118,7 @@ impl SnapshotGuard for Guard {
         let is_large = bytes >= self.policy.large_state_bytes.unwrap_or(LARGE_STATE_BYTES);
 
         // A node that keeps a differing state must restart from that. One without a hash accepts any state.
-        let takes_turns = is_large && self.policy.stops && self.monitor.confirms();
+        let takes_turns = is_large && self.policy.stops;
         takes_turns.then(|| large_state::turn_length(bytes))
     }
 

@@ -4,7 +4,7 @@ use quorate_core::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use super::{shared::NodeShared, versions::NEEDS_NEW_RELEASE};
+use super::shared::NodeShared;
 use crate::{
     confirm::Hold,
     error::{Error, Result},
@@ -34,12 +34,7 @@ impl NodeShared {
         let member = NodeId(keep.member);
 
         self.raft.read(|_| ()).await?;
-        let Some(before) = self.monitor.standing().count.clone() else {
-            return Err(Error::Refused(format!(
-                "no state was chosen: {NEEDS_NEW_RELEASE}, and with `switch_manually`, `switch_version` must have been \
-                 called since"
-            )));
-        };
+        let before = self.monitor.standing().count.clone();
         let is_member = before.voters.contains(&member.0) || before.learners.contains(&member.0);
         if !is_member {
             return Err(MembershipError::NotFound.into());
@@ -51,10 +46,9 @@ impl NodeShared {
 
         // The hold may have begun at any index after this one.
         let began = before.latest();
-        let outcome = self.monitor.until(|standing| {
-            let count = standing.count.as_ref().filter(|_| !standing.is_choosing())?;
-            Some(count.obsolete > began)
-        });
+        let outcome = self
+            .monitor
+            .until(|standing| (!standing.is_choosing()).then_some(standing.count.obsolete > began));
         let is_chosen = tokio::select! {
             biased;
             is_chosen = outcome => is_chosen,

@@ -22,7 +22,7 @@ impl NodeShared {
     /// Returns the time until this node's next turn. The followers' turns follow each other on the wall clock, so a wrong
     /// clock only lets two of them overlap.
     pub(super) fn time_until_turn(&self, length: Duration) -> Duration {
-        let count = self.monitor.standing().count.clone().unwrap_or_default();
+        let count = self.monitor.standing().count.clone();
         let leader = self.raft.leadership().borrow().leader;
         let mut followers = count.voters;
         followers.retain(|id| Some(NodeId(*id)) != leader);
@@ -42,8 +42,7 @@ impl NodeShared {
             return Vec::new();
         }
 
-        let confirmed = self.monitor.standing().count.as_ref().map(|count| count.confirmed.clone());
-        let Some(confirmed) = confirmed else { return Vec::new() };
+        let confirmed = self.monitor.standing().count.confirmed.clone();
 
         // If most voters abstain, nothing shows that they have the state that this node has hashed.
         if self.policy.compares && confirmed.hash.is_none() {

@@ -11,7 +11,7 @@ use super::{Node, shared::NodeShared};
 use crate::{
     env::BoxedFuture,
     error::Stopped,
-    format::{Formats, printable},
+    format::printable,
     problem::{Backoff, Problem, ProblemKind, catch_task},
     state::Typed,
 };
@@ -49,8 +49,7 @@ impl<S: Typed> Node<S> {
     /// # }
     /// ```
     ///
-    /// The returned future holds a handle, so stop the node with [`Node::shutdown`]. No task starts while a member runs
-    /// the first release of this crate, which cannot check a fence.
+    /// The returned future holds a handle, so stop the node with [`Node::shutdown`].
     pub fn while_leader<T, F, E>(&self, mut task: T) -> impl Future<Output = Stopped> + use<S, T, F, E>
     where
         T: FnMut(Self) -> F,
@@ -128,11 +127,6 @@ impl NodeShared {
     fn has_settled(&self, term: Term) -> BoxedFuture<'_, bool> {
         Box::pin(async move {
             let deadline = Instant::now() + self.submitter.limits().timeout;
-
-            // Some member could not check a fence.
-            if self.monitor.formats() != Formats::All {
-                return false;
-            }
 
             // Commit an empty command. A read would not wait for a command of this term that has yet to be committed.
             self.submitter.submit_fenced(Bytes::new(), term, deadline).await.is_ok()

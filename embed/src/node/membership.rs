@@ -11,7 +11,6 @@ use crate::{
     env::BoxedFuture,
     error::{Error, Result, Stopped},
     members::{Kind, control::UpdateError},
-    replica::Release,
 };
 
 /// How long a membership call waits before it reports an unknown outcome.
@@ -60,7 +59,7 @@ impl AnyNode {
                 is_voter,
                 is_standby: list.standbys.contains(&record.id) && !is_voter,
                 is_absent: list.absent.contains(&record.id),
-                version: (record.version > 0).then(|| Release::unpack(record.version).app),
+                version: (record.app_version > 0).then_some(record.app_version),
             }
         });
         Ok(members.collect())

@@ -11,7 +11,6 @@
 //! | `confirmation`, `guard` | Confirm the state in the log, and let only a confirmed one be stored |
 //! | `large_state` | Lets followers take turns at snapshots, and the leader store one of theirs |
 //! | `repair`, `holds` | Replace a state that is not the confirmed one; choose one in a dispute |
-//! | `divergence` | Records and compares the state's hash while a member runs a release without confirmations |
 //! | `verdicts` | Vote on the steps that have failed, and have a half-changed state rebuilt |
 //! | `tasks`, `stalls` | List the supervised tasks; notice a state machine that is stuck |
 //! | `space`, `upkeep` | Watch the disk's free space; check the release against the tables, and scrub them |
@@ -26,7 +25,6 @@ mod any;
 pub(crate) mod backup;
 mod confirmation;
 mod delivery;
-mod divergence;
 mod entry_sender;
 mod envelope_writer;
 mod gauges;
@@ -182,7 +180,7 @@ impl<S: Replicate> Node<S> {
             shared.refuse_unknown_variant(&|variant| S::PrivateAdapter::has_variant(&command, variant))?;
         }
 
-        let encoded = S::PrivateAdapter::encode(command, shared.monitor.formats())?;
+        let encoded = S::PrivateAdapter::encode(command)?;
         Ok((encoded, required_version))
     }
 
@@ -296,10 +294,8 @@ impl<S: Replicate> Node<S> {
     /// this on any one node. Pending timers keep their delays or dates, and times that the state has stored do not change.
     /// The time then follows the wall clocks again from the first command of a node that has applied the reset.
     ///
-    /// Afterwards, releases of this crate before 0.1.3 cannot run in the cluster.
-    ///
     /// # Errors
-    /// [`Error::Refused`] if a member runs such a release or the application has no context, and otherwise as
+    /// [`Error::Refused`] if the application has no context, and otherwise as
     /// [`Node::propose`]. It is safe to repeat the call.
     pub async fn reset_clock(&self) -> Result<()> {
         self.any().reset_clock().await
@@ -344,8 +340,8 @@ impl<S: Replicate> Node<S> {
     /// state**. Works on any node.
     ///
     /// # Errors
-    /// [`Error::Membership`] if there is no such member, [`Error::Unavailable`] if it does not run or the cluster has no
-    /// quorum, and [`Error::Refused`] while a member runs quorate 0.1.2 or older.
+    /// [`Error::Membership`] if there is no such member, and [`Error::Unavailable`] if it does not run or the cluster has
+    /// no quorum.
     pub async fn keep_state(&self, member: NodeId) -> Result<()> {
         self.any().keep_state(member).await
     }

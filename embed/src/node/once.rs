@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
-use super::{Node, shared::NodeShared, versions::NEEDS_NEW_RELEASE};
+use super::Node;
 use crate::{
-    env::BoxedFuture,
     error::{Error, Result},
     format::{
         hash,
@@ -113,7 +112,7 @@ impl<S: Typed> Node<S> {
     /// | [`Error::KeyReused`] | The key belongs to another command |
     /// | [`Error::Unavailable`] | The key is new, and the cluster has as many as it may remember |
     /// | [`Error::Reply`] | This is a repeat, and the reply had more than 4 KiB |
-    /// | [`Error::Refused`] | The key is empty or too long, or a member runs quorate 0.1.2 or older |
+    /// | [`Error::Refused`] | The key is empty or too long |
     pub async fn propose_once(&self, key: impl AsRef<[u8]>, command: S::Command) -> Result<S::Reply> {
         let shared = self.shared();
         let limits = shared.submitter.limits();
@@ -123,11 +122,6 @@ impl<S: Typed> Node<S> {
         let header = limits.keys.header(key.as_ref(), hash::of(&command).unwrap_or_default())?;
         let lacks_space = self.lacks_space_for(&command);
         let (command, required_version) = self.encode(command)?;
-
-        // This flag shows without a lock that the cluster has passed the gate of decision 51.
-        if !shared.monitor.failures.are_allowed.get() {
-            shared.check_keys_supported(deadline).await?;
-        }
 
         let result = if lacks_space {
             Err(Error::NoSpace)
@@ -150,26 +144,5 @@ impl<S: Typed> Node<S> {
 
         let reply = limits.keys.check_reply(reply)?;
         self.decode(reply, deadline).await
-    }
-}
-
-impl NodeShared {
-    /// Fails if some member could not apply a command that has a key.
-    fn check_keys_supported(&self, deadline: Instant) -> BoxedFuture<'_, Result<()>> {
-        Box::pin(async move {
-            // This node may not have applied the gate yet.
-            let Ok(read) = timeout_at(deadline, self.raft.read(|_| ())).await else {
-                return Err(Error::Unavailable("the cluster's version could not be read in time".into()));
-            };
-            read?;
-
-            if self.monitor.confirms() {
-                return Ok(());
-            }
-            Err(Error::Refused(format!(
-                "idempotency keys cannot be used yet: {NEEDS_NEW_RELEASE}, and with `switch_manually`, the version \
-                 must have been switched since"
-            )))
-        })
     }
 }

@@ -6,7 +6,7 @@ use quorate_core::{Index, NodeId};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info, warn};
 
-use super::{divergence::TICKS_PER_COMPARISON, shared::NodeShared};
+use super::{confirmation::TICKS_PER_COMPARISON, shared::NodeShared};
 use crate::{
     confirm::{Cause, Departure, Standing},
     error::{ROLL_BACK, Stopped},
@@ -128,8 +128,7 @@ impl NodeShared {
 
     /// Returns why a repair would not help, or would only hide a faulty release.
     fn reason_to_stop(&self, departure: Departure, is_on_probation: bool) -> Option<Stopped> {
-        let is_alone =
-            self.monitor.standing().count.as_ref().is_some_and(|count| count.voters == [self.raft.id().0]);
+        let is_alone = self.monitor.standing().count.voters == [self.raft.id().0];
 
         // A peer's snapshot would hide a changed `apply`, so a bad release would spread (decision 51).
         let is_release_wrong = !self.has_started.get() && !departure.is_inherited;
@@ -278,8 +277,12 @@ impl NodeShared {
     /// In a rollback, the members that can reproduce the confirmed state may no longer be a majority. Keeps the state of
     /// one that has not departed from it.
     async fn choose_remaining_state(&self) {
-        let count = self.monitor.standing().count.clone().filter(|count| count.hold.is_none());
-        let reports = count.iter().flat_map(|count| &count.open).flat_map(|comparison| &comparison.reports);
+        let count = self.monitor.standing().count.clone();
+        if count.hold.is_some() {
+            return;
+        }
+
+        let reports = count.open.iter().flat_map(|comparison| &comparison.reports);
         let members = reports.filter(|report| report.hash.is_some()).map(|report| NodeId(report.node));
 
         // Prefer the leader's state, so that the replies that it has given still hold.
@@ -294,8 +297,7 @@ impl NodeShared {
     /// Returns the other members that have had the confirmed state.
     fn sources(&self) -> Vec<NodeId> {
         let standing = self.monitor.standing();
-        let mut members =
-            standing.count.as_ref().map(|count| count.confirmed.members.clone()).unwrap_or_default();
+        let mut members = standing.count.confirmed.members.clone();
 
         // The witness comes first: it has the outcome that the verdict has given the step.
         if let Some(Departure { cause: Cause::Verdict { witness, .. }, .. }) = standing.departure {

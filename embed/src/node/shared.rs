@@ -3,7 +3,7 @@
 use std::{
     future::pending,
     path::PathBuf,
-    sync::{Arc, Mutex, atomic::AtomicBool},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -18,7 +18,7 @@ use tracing::error;
 use super::{backup, guard::Guard, space::Meter, submit::Submitter, versions::Offer};
 use crate::{
     archive::Uploader,
-    cluster::{NodeFile, Survey},
+    cluster::Survey,
     env::space::Measurement,
     error::Stopped,
     members::control::{Client, view::Views},
@@ -40,7 +40,6 @@ pub(super) struct NodeShared {
     pub(super) views: Views,
     pub(super) submitter: Submitter,
     pub(super) monitor: Arc<Monitor>,
-    pub(super) file: NodeFile,
     pub(super) survey: Survey,
     /// What has gone wrong in the tasks of its cluster member.
     pub(super) member_problems: Arc<Problems>,
@@ -76,8 +75,6 @@ pub(super) struct NodeShared {
     pub(super) is_stuck: Flag,
     /// A shutdown has begun, so nobody may count on this node any more.
     pub(super) is_stopping: Flag,
-    /// Equal states were found to have different hashes.
-    pub(super) is_hash_arbitrary: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -26,7 +26,7 @@ impl NodeShared {
         let problem = |what: String, advice: &str| Some(Problem::new(ProblemKind::Clock, what, advice));
 
         match self.clock_skew() {
-            None if envelopes.needs_time() => {
+            None if envelopes.uses_context => {
                 let what = format!("commands wait, because {}", envelopes.clock.problem());
                 problem(what, "Check that the nodes reach each other, and that their clocks are right")
             }
@@ -53,22 +53,10 @@ impl NodeShared {
         let envelopes = self.submitter.envelopes();
         let began = Instant::now();
         let deadline = began + self.submitter.limits().timeout;
-        let too_old = || {
-            Error::Refused(
-                "the clock was not reset: every member must have started with quorate 0.1.3 or later. Upgrade or \
-                 remove the others"
-                    .into(),
-            )
-        };
 
         if !envelopes.uses_context {
             return Err(Error::Refused("this application has no `Context`, and so no clock to reset".into()));
         }
-        let can_reset = self.read(|replica| replica.can_reset_clock()).await?;
-        if !can_reset {
-            return Err(too_old());
-        }
-        let (resets_before, _) = self.monitor.stopwatch.resets();
 
         // The operator may have corrected the clocks a moment ago, so no earlier survey counts.
         if timeout_at(deadline, envelopes.clock.until_confirmed(Some(began))).await.is_err() {
@@ -79,9 +67,6 @@ impl NodeShared {
         if let Err(error) = self.raft.read_stale(|_| ()).await {
             return Err(Error::Unknown(format!("it is unknown whether the clock was reset: {error}")));
         }
-
-        // The replicas ignore the entry if an older member has joined meanwhile.
-        let (resets, _) = self.monitor.stopwatch.resets();
-        if resets > resets_before { Ok(()) } else { Err(too_old()) }
+        Ok(())
     }
 }

@@ -11,7 +11,7 @@ use quorate_core::Index;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
-use super::{divergence::TICKS_PER_COMPARISON, shared::NodeShared};
+use super::{confirmation::TICKS_PER_COMPARISON, shared::NodeShared};
 use crate::{
     env::space::{Measurement, Space},
     problem::{Problem, ProblemKind},
@@ -166,7 +166,7 @@ impl NodeShared {
         let node = self.raft.id().0;
         self.propose_whatever_is_due(|standing| {
             let is_full = self.monitor.is_space_low.get();
-            let is_listed_as_full = standing.count.as_ref()?.full_disks.contains(&node);
+            let is_listed_as_full = standing.count.full_disks.contains(&node);
             (is_full != is_listed_as_full).then_some(Control::Space(SpaceReport { node, is_full }))
         })
         .await;
@@ -209,8 +209,7 @@ impl NodeShared {
 
     /// Returns the problem of a cluster that refuses growth.
     pub(super) fn alarm_problem(&self) -> Option<Problem> {
-        let full: Vec<_> =
-            self.monitor.standing().count.as_ref()?.full_voters().map(|id| id.to_string()).collect();
+        let full: Vec<_> = self.monitor.standing().count.full_voters().map(|id| id.to_string()).collect();
         if full.is_empty() {
             return None;
         }

@@ -26,17 +26,17 @@ impl NodeShared {
         self.monitor.until(|_| (!self.monitor.is_withdrawn.get()).then_some(())).await;
         self.check_timers().await;
 
-        while !has_published(members).await {
+        while !has_published(members, self.release).await {
             sleep(POLL).await;
         }
 
-        if self.submitter.envelopes().needs_time() {
+        if self.submitter.envelopes().uses_context {
             // If this fails, the node still serves reads, and its commands wait for a later survey.
             self.submitter.envelopes().clock.refresh().await;
         }
 
         self.check_declared_tables().await;
-        self.establish_formats().await;
+        self.finish_forming().await;
 
         let recorded = self.inspect(|replica| replica.initial_hash()).await.unwrap_or_default();
         let differs = initial_hash.zip(recorded).is_some_and(|(ours, recorded)| ours != recorded);
@@ -52,10 +52,7 @@ impl NodeShared {
             self.check_state().await;
         }
         self.check_recent_steps().await;
-
-        if self.monitor.confirms() {
-            self.offer_and_switch().await;
-        }
+        self.offer_and_switch().await;
     }
 
     /// Stops the node now if a pending timer would stop it later, when a rollback may no longer be possible.
@@ -71,19 +68,6 @@ impl NodeShared {
 
     async fn check_state(&self) {
         if self.policy.stops {
-            // Before the gate of decision 51, hashes are compared outside the log. The wait ends at the gate.
-            tokio::select! {
-                biased;
-                () = self.stop_if_outvoted() => {}
-                () = self.until_majority_agrees() => {}
-            }
-        }
-
-        if !self.monitor.confirms() {
-            return;
-        }
-
-        if self.policy.stops {
             self.confirm_at_start().await;
         } else {
             self.assert_own_state().await;
@@ -92,11 +76,15 @@ impl NodeShared {
 }
 
 /// Returns whether the member list has the release that this node runs now.
-async fn has_published(members: &Client) -> bool {
+async fn has_published(members: &Client, app_version: u32) -> bool {
     let id = members.node.id().0;
     let is_listed = members.inspect(move |registry| {
-        let mut members = registry.member_list().members.iter();
-        members.any(|member| member.id == id && member.version == registry.supported_version())
+        let own = (id, registry.supported_protocol(), app_version);
+        registry
+            .member_list()
+            .members
+            .iter()
+            .any(|member| (member.id, member.protocol, member.app_version) == own)
     });
     is_listed.await == Ok(true)
 }

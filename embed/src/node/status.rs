@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_core::{Index, NodeId, RoleKind};
-use quorate_runtime_tokio::{Agreement, BoxFuture};
+use quorate_runtime_tokio::BoxFuture;
 use tokio::time::timeout;
 
 use super::{
@@ -85,19 +85,6 @@ impl NodeShared {
         self.raft.read(|_| ()).await.is_ok()
     }
 
-    async fn is_disputed_before_gate(&self) -> bool {
-        let Agreement { confirmed, disputed, .. } = self.agreement();
-        let is_comparable = self.monitor.comparable_since().is_some_and(|since| disputed >= since);
-        let is_disputed = !self.monitor.confirms() && is_comparable && disputed > confirmed;
-        if !is_disputed {
-            return false;
-        }
-
-        // The dispute is harmless if equal states have different hashes.
-        let is_arbitrary = timeout(self.policy.tick / 2, self.has_arbitrary_hash()).await;
-        is_arbitrary != Ok(true)
-    }
-
     /// Returns the leader's commit index. A follower's own ends with its log, however far behind that is.
     async fn leader_commit(&self, leader: Option<NodeId>, own_commit: Index) -> Option<Index> {
         let leader = leader?;
@@ -116,14 +103,7 @@ impl Probe for NodeShared {
     fn is_ready(self: Arc<Self>) -> BoxFuture<bool> {
         Box::pin(async move {
             let read = timeout(self.policy.tick, self.read_when_decided()).await;
-            let is_outvoted = self.outvoted_at(&self.agreement()).is_some();
-            let can_serve = read == Ok(true) && !self.is_stopping.get() && self.state_problem().is_none();
-            if !can_serve {
-                return false;
-            }
-
-            // Being outvoted proves nothing if equal states have different hashes.
-            !is_outvoted || self.has_arbitrary_hash().await
+            read == Ok(true) && !self.is_stopping.get() && self.state_problem().is_none()
         })
     }
 
@@ -144,8 +124,8 @@ impl Probe for NodeShared {
             let commit = self.leader_commit(leader, progress.commit).await;
             let applied = self.raft.progress().borrow().applied;
 
-            let differs = self.state_problem().is_some_and(|problem| problem.kind != ProblemKind::Damaged);
-            let is_diverged = differs || self.is_disputed_before_gate().await;
+            let is_diverged =
+                self.state_problem().is_some_and(|problem| problem.kind != ProblemKind::Damaged);
             let problems = self.problems().await;
             let summary =
                 problems.iter().map(ToString::to_string).reduce(|first, second| format!("{first}; {second}"));
@@ -163,7 +143,7 @@ impl Probe for NodeShared {
                 clock_skew: self.clock_skew(),
                 problem: summary,
                 problems,
-                failed_steps: self.monitor.standing().count.as_ref().map_or(0, |count| count.verdicts.failed),
+                failed_steps: self.monitor.standing().count.verdicts.failed,
                 is_backup_overdue: self.backups.borrow().is_overdue(),
                 archive_lag: self.uploader.as_ref().and_then(|uploader| uploader.progress().lag),
             }

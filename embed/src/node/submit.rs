@@ -5,8 +5,11 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::{ENTRY_HEADER, Term, sessions::SessionId};
-use quorate_runtime_tokio::{self as runtime, AnyMachine, sessions};
+use quorate_core::{
+    ENTRY_HEADER, Term,
+    sessions::{self, SessionId},
+};
+use quorate_runtime_tokio::{self as runtime, AnyMachine};
 use tokio::{
     sync::{Mutex, mpsc, oneshot},
     task::{JoinSet, yield_now},

@@ -40,13 +40,7 @@ pub(super) const EARLY_TASKS: &[Task] = &[
 
 /// These run from the end of the start.
 pub(super) const TASKS: &[Task] = &[
-    ("stops it if it is outvoted", |node| run_if(node.policy.stops, node.stop_if_outvoted())),
-    ("compares states", |node| {
-        run_if(node.policy.compares, async {
-            node.compare_outside_the_log().await;
-            node.compare_in_the_log().await;
-        })
-    }),
+    ("compares states", |node| run_if(node.policy.compares, node.compare_forever())),
     ("switches versions", |node| Box::pin(node.follow_versions())),
     ("names members that hold up a switch", |node| Box::pin(node.report_silent_blockers())),
     ("fires timers", |node| Box::pin(node.drive_timers())),

@@ -6,7 +6,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
 use super::shared::NodeShared;
-use crate::format::Formats;
 
 impl NodeShared {
     /// Appends ticks while this node leads. Never returns.
@@ -56,11 +55,6 @@ impl NodeShared {
 
     /// Returns whether the tick was applied.
     async fn tick(&self) -> bool {
-        // A tick is an empty envelope, which some member cannot read yet.
-        if self.monitor.formats() == Formats::First {
-            return false;
-        }
-
         // Otherwise a backlog of timers that panic would keep the waiting replies and reads from ever leaving.
         if self.monitor.failures.are_undecided.get() {
             return false;

@@ -6,7 +6,7 @@ use quorate_core::Index;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{error, warn};
 
-use super::{divergence::TICKS_PER_COMPARISON, shared::NodeShared};
+use super::{confirmation::TICKS_PER_COMPARISON, shared::NodeShared};
 use crate::{
     confirm::{Obstacle, Replies, Standing, Step, Verdict},
     error::Stopped,
@@ -67,7 +67,7 @@ impl NodeShared {
 
     /// Reports a failure that stays undecided, and counts the failed steps. Never returns.
     pub(super) async fn watch_failures(&self) {
-        let failed = |standing: &Standing| standing.count.as_ref().map_or(0, |count| count.verdicts.failed);
+        let failed = |standing: &Standing| standing.count.verdicts.failed;
         let mut counted = failed(&self.monitor.standing());
         loop {
             let first = self.monitor.standing().first_undecided();
@@ -95,7 +95,7 @@ impl NodeShared {
     }
 
     async fn report_undecided(&self, step: Step) {
-        let count = self.monitor.standing().count.clone().unwrap_or_default();
+        let count = self.monitor.standing().count.clone();
         let obstacle = count.verdicts.check_failure(step, &count.voters, &count.voters).err();
         let needs_other_build = obstacle == Some(Obstacle::OtherBuild);
         let Step { index, position } = step;
@@ -157,8 +157,8 @@ impl NodeShared {
         let build = self.policy.build;
         self.propose_whatever_is_due(|standing| {
             // Otherwise the build would count as one that may have acknowledged the undecided step.
-            let count = standing.count.as_ref().filter(|_| standing.is_decided())?;
-            (!count.verdicts.is_replier(build)).then_some(Control::Replies(Replies { build, term }))
+            let is_due = standing.is_decided() && !standing.count.verdicts.is_replier(build);
+            is_due.then_some(Control::Replies(Replies { build, term }))
         })
         .await;
     }

@@ -1,4 +1,4 @@
-//! Proposes the cluster's initial state, the gate of decision 51, and the switch to each new version (decision 52).
+//! Proposes the cluster's initial state, and the switch to each new version (decision 52).
 
 use std::sync::PoisonError;
 
@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, warn};
 
 use super::{
-    divergence::TICKS_PER_COMPARISON,
+    confirmation::TICKS_PER_COMPARISON,
     shared::{NodeShared, POLL},
 };
 use crate::{
@@ -16,7 +16,6 @@ use crate::{
     confirm::{Hold, Standing},
     error::{Error, Result, Stopped},
     format::names::Variant,
-    members::RaftMembers,
     problem::{Problem, ProblemKind},
     replica::{Control, Due, InitialPiece},
 };
@@ -29,9 +28,6 @@ const PIECE_OVERHEAD: usize = 32;
 
 /// The ticks between two looks for members that hold up a switch. One that is silent at both is reported.
 const SILENCE_TICKS: u32 = 10;
-
-/// Why a cluster cannot pass the gate.
-pub(super) const NEEDS_NEW_RELEASE: &str = "every member must have started with quorate 0.1.3 or later";
 
 /// What to do about a failed rehearsal.
 const CORRECT_IT: &str = "Correct the release, or roll it back. If the data is the cause, correct that, and then restart \
@@ -57,9 +53,16 @@ enum Cause {
 impl NodeShared {
     // ---- callers ----
 
-    /// Proposes what a starting node must see in the log before it compares its state.
-    pub(super) async fn establish_formats(&self) {
-        self.propose_until_switch(Cause::Automatic).await;
+    /// Returns once the cluster has its first state. A new one gets the leader's, at the founders' version.
+    pub(super) async fn finish_forming(&self) {
+        loop {
+            match self.due(Cause::Automatic).await {
+                Ok(None | Some(Due::Switch(_))) => return,
+                Ok(Some(due)) => self.propose_due(due).await,
+                Err(_) => {}
+            }
+            sleep(POLL).await;
+        }
     }
 
     /// Offers this release's version, and switches if that was the last offer that was missing.
@@ -78,11 +81,10 @@ impl NodeShared {
 
         // The data may have been corrected since the last rehearsal.
         self.update_offer(|offer| *offer = Offer::default());
-        timeout(patience, self.propose_until_switch(Cause::Operator)).await.map_err(timed_out)?;
         self.offer().await;
         timeout(patience, self.announce()).await.map_err(timed_out)?;
 
-        // If the gate has only just been passed, the others are announcing themselves.
+        // A member that has just started may have yet to announce itself.
         for _ in 0..TICKS_PER_COMPARISON {
             let due = self.due(Cause::Operator).await?;
             if self.monitor.version() >= self.release {
@@ -96,29 +98,18 @@ impl NodeShared {
         }
 
         let version = self.monitor.version();
-        let has_passed_gate = self.monitor.confirms();
         if version < self.release {
             return Err(Error::Refused(self.why_not_due().await?));
-        }
-        if !has_passed_gate {
-            return Err(Error::Refused(format!("nothing was switched: {NEEDS_NEW_RELEASE}")));
         }
         Ok(version)
     }
 
     /// Proposes what no starting node has, such as the switch after the last old member was removed. Never returns.
     pub(super) async fn follow_versions(&self) {
-        let mut has_announced = false;
         let mut applied = None;
         let mut due_since = None;
         loop {
-            // Announce once, when the gate has been passed. After that, this only waits for a tick.
-            let gate =
-                self.monitor.until(|standing| (standing.count.is_some() && !has_announced).then_some(()));
-            if timeout(self.policy.tick, gate).await.is_ok() {
-                has_announced = true;
-                self.offer_and_switch().await;
-            }
+            sleep(self.policy.tick).await;
 
             let applied_now = Some(self.raft.progress().borrow().applied);
             let has_applied_more = applied != applied_now;
@@ -205,20 +196,13 @@ impl NodeShared {
 
     /// Returns the next entry that the cluster needs, and that this node may propose.
     async fn due(&self, cause: Cause) -> Result<Option<Due>> {
-        let (due, is_new, is_manual) =
-            self.inspect(|replica| (replica.due(), replica.is_new(), replica.is_manual())).await?;
-
-        // A new cluster does not wait, because it has no data that a migration could harm.
-        let switches_manually = is_manual || self.policy.switches_manually;
-        let waits_for_operator = switches_manually && !is_new && cause == Cause::Automatic;
+        let (due, is_manual) = self.inspect(|replica| (replica.due(), replica.is_manual())).await?;
+        let waits_for_operator = (is_manual || self.policy.switches_manually) && cause == Cause::Automatic;
 
         Ok(match due {
-            Some(Due::Initial) => due,
-            _ if waits_for_operator => None,
+            Some(Due::Switch(_)) if waits_for_operator => None,
             // A node offers a version only after a rehearsal (decision 52).
             Some(Due::Migrate(version) | Due::Switch(version)) if version > self.offer().await => None,
-            // The previous release may be built on a version of quorate that cannot pass the gate.
-            Some(Due::BeginConfirming) if self.release > self.offer().await => None,
             _ => due,
         })
     }
@@ -240,29 +224,11 @@ impl NodeShared {
         ))
     }
 
-    /// Proposes everything that comes before a switch.
-    async fn propose_until_switch(&self, cause: Cause) {
-        let began = Instant::now();
-        loop {
-            match self.due(cause).await {
-                Ok(None | Some(Due::Switch(_))) => return,
-                // The missing founder may be about to say that it runs an older release.
-                Ok(Some(Due::BeginConfirmingEarly)) if began.elapsed() < self.policy.tick => {}
-                Ok(Some(due)) => self.propose_due(due).await,
-                Err(_) => {}
-            }
-            sleep(POLL).await;
-        }
-    }
-
     /// The caller retries if it is still due afterwards.
     async fn propose_due(&self, due: Due) {
         match due {
             Due::Initial => {
                 let _repeated = self.propose_initial_state().await;
-            }
-            Due::BeginConfirming | Due::BeginConfirmingEarly => {
-                let _repeated = self.propose_gate().await;
             }
             Due::Switch(version) => {
                 let _repeated = self.switch(version).await;
@@ -281,32 +247,6 @@ impl NodeShared {
         self.submitter.submit_alone(control.into(), deadline).await?;
         self.raft.read(|_| ()).await?;
         Ok(())
-    }
-
-    async fn propose_gate(&self) -> Option<()> {
-        // The previous release may be unable to pass the gate, so a rollback needs a backup from before it (decision 52).
-        if self.release > self.monitor.version() {
-            self.back_up_unless_impossible(self.release).await.ok()?;
-        }
-
-        // The replicas ignore the entry if the membership changes after this read.
-        let read = self.read(|replica| (replica.membership_index(), replica.admits_first_release()));
-        let (index, admits_first_release) = read.await.ok()?;
-        let status = self.raft.status().await.ok()?.raft;
-
-        let is_membership_committed = status.membership_index <= status.commit;
-        if is_membership_committed {
-            let gate = Control::BeginConfirming(RaftMembers::of(index, &status.membership));
-
-            // The first release skips a bare control entry, but stops at a command that it cannot decode.
-            if admits_first_release {
-                self.submit_control(gate).await.ok()?;
-            } else {
-                self.raft.propose(gate).await.ok()?;
-            }
-        }
-
-        self.raft.read(|_| ()).await.ok()
     }
 
     /// On the leader, replicates its state, to which no command has been applied. Gives up at the first failure.
@@ -343,8 +283,8 @@ impl NodeShared {
             let release = self.release;
             let envelope = self.submitter.envelopes().for_rehearsal();
             let rehearsal =
-                self.read_slowly(move |replica| (replica.rehearse(release, envelope), replica.is_new()));
-            let Some((result, is_new)) = rehearsal.await else {
+                self.read_slowly(move |replica| (replica.rehearse(release, envelope), replica.is_forming()));
+            let Some((result, is_forming)) = rehearsal.await else {
                 sleep(POLL).await;
                 continue;
             };
@@ -352,7 +292,7 @@ impl NodeShared {
             match result {
                 Ok(()) => self.update_offer(|offer| offer.version = Some(release)),
                 // There is no previous version to go on with.
-                Err(why) if is_new => return self.stop_and_wait(Stopped::Incompatible { why }).await,
+                Err(why) if is_forming => return self.stop_and_wait(Stopped::Incompatible { why }).await,
                 Err(why) => self.withdraw_offer(&why, CORRECT_IT),
             }
         }
@@ -368,7 +308,7 @@ impl NodeShared {
         self.update_offer(|offer| *offer = Offer { version: Some(version), problem: Some(problem) });
     }
 
-    /// Tells the cluster what this release offers and can decode. Does nothing before the gate.
+    /// Tells the cluster what this release offers and can decode.
     pub(super) async fn announce(&self) {
         let node = self.raft.id();
         let is_manual = self.policy.switches_manually;

@@ -3,11 +3,11 @@
 
 use quorate_core::{LogId, PendingCheckpoint, StateError, StateMachine};
 
-use super::{
-    Replica,
-    snapshot::{read_message, write_message},
+use super::Replica;
+use crate::{
+    confirm::{Cause, Report},
+    format::message,
 };
-use crate::confirm::{Cause, Report};
 
 /// The changes of a replay stay in memory until it is verified, but for no more checkpoints than this. The replay
 /// may be long, or wait for a follower that needs a snapshot.
@@ -36,7 +36,7 @@ impl<M: StateMachine> Replica<M> {
         }
 
         // A release that computes another state must leave the previous one's data as it was.
-        let is_catching_up = self.count.is_some() && !self.monitor.has_caught_up.get() && self.last.is_some();
+        let is_catching_up = !self.monitor.has_caught_up.get() && self.last.is_some();
         if self.is_unverified() || is_catching_up {
             if self.postponed < MAX_POSTPONED {
                 if self.last.is_some() {
@@ -68,7 +68,7 @@ impl<M: StateMachine> Replica<M> {
 
         let mut data = Vec::new();
         self.head().write(&mut data)?;
-        write_message(&history, &mut data)?;
+        message::write(&history, &mut data)?;
         self.sessions.begin_checkpoint(at, data)
     }
 
@@ -88,7 +88,7 @@ impl<M: StateMachine> Replica<M> {
 
         let mut data = &data[..];
         self.read_head(&mut data)?;
-        let history: History = read_message(&mut data)?.ok_or("it is truncated")?;
+        let history: History = message::read(&mut data, "its history")?;
         self.has_writes = history.has_writes;
         self.restored_from = history.restored_from;
 

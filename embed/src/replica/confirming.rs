@@ -1,14 +1,14 @@
 //! Hashes the state at each comparison, and checks it against what the members confirm (decision 51).
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use quorate_core::{Index, LogId, Run, StateMachine};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::{Control, Keep, Replica, SpaceReport};
+use super::{Control, Keep, Replica, SpaceReport, control::Recorded};
 use crate::{
-    confirm::{Cause, Count, Hold, Matched, Report},
+    confirm::{Cause, Count, Hold, Report},
     format::{hash::StateHash, markers::CONTROL},
     members::RaftMembers,
     problem::catch,
@@ -50,53 +50,53 @@ impl<M: StateMachine> Replica<M> {
 
     pub(super) fn begin_confirming(&mut self, index: Index, members: &RaftMembers) {
         // A replay looks for verdicts before it gets here, so in a restored cluster they continue the old ones.
-        let verdicts = self.count.take().map(|count| count.verdicts.for_new_cluster()).unwrap_or_default();
-        self.count = Some(Count { verdicts, ..Count::default() });
+        self.count =
+            Count { verdicts: mem::take(&mut self.count).verdicts.for_new_cluster(), ..Count::default() };
+        self.count.set_members(index.0, &members.voters, &members.learners);
+
+        // Commands may have been applied, so it is too late for an initial state.
+        if self.sessions.open() > 0 {
+            self.recorded.get_or_insert(Recorded::FIRST);
+        }
 
         self.monitor.set_changed_at(index.0);
-        self.follow_members(index, members);
         self.compare(index);
     }
 
     pub(super) fn follow_members(&mut self, index: Index, members: &RaftMembers) {
-        let Some(count) = &mut self.count else { return };
-        let has_confirmed = count.set_members(index.0, &members.voters, &members.learners);
+        if !self.count.has_begun() {
+            return;
+        }
+
+        let has_confirmed = self.count.set_members(index.0, &members.voters, &members.learners);
         if has_confirmed {
             self.follow_confirmation();
         }
     }
 
     pub(super) fn compare(&mut self, index: Index) {
-        match &mut self.count {
-            Some(count) => {
-                count.compare(index.0);
-                self.hash_for(index);
-            }
-            // Before the gate, the runtime compares the hashes.
-            None => self.compare_at = index,
+        if self.has_common_state() {
+            self.count.compare(index.0);
+            self.hash_for(index);
         }
     }
 
+    /// Returns whether the members are known, and must have equal states.
+    fn has_common_state(&self) -> bool {
+        self.count.has_begun() && !self.is_forming()
+    }
+
     pub(super) fn count_report(&mut self, report: Report) {
-        let Some(count) = &mut self.count else { return };
-        let has_confirmed = count.report(report);
+        let has_confirmed = self.count.report(report);
         if has_confirmed {
             self.follow_confirmation();
         }
     }
 
-    pub(super) fn count_match(&mut self, matched: Matched) {
-        if let Some(count) = &mut self.count {
-            count.matched(matched);
-        }
-    }
-
     pub(super) fn count_space(&mut self, SpaceReport { node, is_full }: SpaceReport) {
-        if let Some(count) = &mut self.count {
-            count.full_disks.retain(|other| *other != node);
-            if is_full {
-                count.full_disks.push(node);
-            }
+        self.count.full_disks.retain(|other| *other != node);
+        if is_full {
+            self.count.full_disks.push(node);
         }
     }
 
@@ -110,20 +110,18 @@ impl<M: StateMachine> Replica<M> {
 
     pub(super) fn hold(&mut self, hold: Hold) {
         let index = Index(hold.index);
-        if let Some(count) = &mut self.count {
-            count.hold(hold);
-            self.hash_for(index);
-        }
+        self.count.hold(hold);
+        self.hash_for(index);
     }
 
-    pub(super) fn current_hold(&self) -> Option<&Hold> {
-        self.count.as_ref()?.hold.as_ref()
+    pub(super) const fn current_hold(&self) -> Option<&Hold> {
+        self.count.hold.as_ref()
     }
 
     /// Notes that a command of `bytes` may have changed the state.
     pub(super) fn changed(&mut self, index: Index, bytes: usize) {
         self.monitor.set_changed_at(index.0);
-        if self.count.as_ref().is_some_and(|count| !count.open.is_empty()) {
+        if !self.count.open.is_empty() {
             self.unconfirmed_bytes += bytes as u64;
             self.monitor.is_full.set(self.unconfirmed_bytes > self.checks.max_unconfirmed);
         }
@@ -153,8 +151,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Hashes the state for the comparison that the current entry has opened.
     fn hash_for(&mut self, index: Index) {
-        let Some(count) = &self.count else { return };
-        if count.latest() != index.0 {
+        if self.count.latest() != index.0 {
             return;
         }
 
@@ -163,7 +160,7 @@ impl<M: StateMachine> Replica<M> {
         // A hand-written state machine has no versions, so its past may have had another hash.
         let is_comparable = self.is_typed() || self.monitor.has_caught_up.get();
         let may_skip = is_superseded || !is_comparable || self.is_withdrawn();
-        let is_choice = count.chooser().is_some();
+        let is_choice = self.count.chooser().is_some();
         if may_skip && !is_choice {
             return;
         }
@@ -189,9 +186,9 @@ impl<M: StateMachine> Replica<M> {
         self.compare_at = index;
     }
 
-    /// After the gate, the runtime's scheduled hashes only repeat the comparisons in the log, so they must be cheap.
+    /// The runtime's scheduled hashes only repeat the comparisons in the log, so they must be cheap.
     pub(super) fn skips_scheduled_hashes(&self) -> bool {
-        self.count.is_some() && self.monitor.hashed().took >= SLOW_HASH
+        self.monitor.hashed().took >= SLOW_HASH
     }
 
     /// Returns the hash for the runtime, which logs and counts differences. A replica at rest also checks itself by it.
@@ -231,7 +228,7 @@ impl<M: StateMachine> Replica<M> {
         self.unconfirmed_bytes = 0;
         self.monitor.is_full.set(false);
 
-        let index = self.count.as_ref().map_or(0, |count| count.confirmed.index);
+        let index = self.count.confirmed.index;
         let own = self.monitor.standing().own.remove(&index);
 
         // A broken replica does not know its outcomes. The rebuild applies this entry again.
@@ -245,8 +242,9 @@ impl<M: StateMachine> Replica<M> {
 
     /// If nothing has changed since the last confirmation, checks `own` against it, and returns whether it matches.
     pub(super) fn check_at_rest(&self, own: impl FnOnce() -> Option<StateHash>) -> Option<bool> {
-        let confirmed = self.count.as_ref()?.confirmed.index;
-        let is_at_rest = confirmed >= self.monitor.changed_at() && !self.has_given_up;
+        let confirmed = self.count.confirmed.index;
+        let is_at_rest =
+            self.has_common_state() && confirmed >= self.monitor.changed_at() && !self.has_given_up;
 
         // The hash of a hand-written state machine is comparable only within a run. Nor could it be repaired alone.
         let has_matched_among_peers =
@@ -262,7 +260,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Compares `own` with the confirmed hash. `is_new` if that was only just confirmed.
     fn check(&self, own: Option<StateHash>, is_new: bool) -> bool {
-        let Some(Count { confirmed, .. }) = &self.count else { return true };
+        let confirmed = &self.count.confirmed;
         let differs = own.zip(confirmed.hash).is_some_and(|(own, confirmed)| !own.matches(confirmed));
 
         // A difference proves nothing if equal states can have different hashes.
@@ -321,7 +319,7 @@ impl<M: StateMachine> Replica<M> {
     pub(super) fn give_up_after_error(&mut self, index: Index) {
         if self.checks.adopts
             && self.checks.enforces
-            && self.count.is_some()
+            && !self.is_legacy()
             && let Some(error) = self.sessions.apply_error()
         {
             warn!(%index, %error, "this release cannot apply an entry, and will fetch the state from a peer");
@@ -355,8 +353,8 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Returns the count as it is stored.
-    pub(super) fn stored_count(&self) -> Option<Count> {
-        self.count.clone().map(|count| Count { changed: self.monitor.changed_at(), ..count })
+    pub(super) fn stored_count(&self) -> Count {
+        Count { changed: self.monitor.changed_at(), ..self.count.clone() }
     }
 
     /// Tells the node what the count has become.
@@ -364,8 +362,7 @@ impl<M: StateMachine> Replica<M> {
         let count = self.stored_count();
         self.monitor.is_held.set(self.current_hold().is_some());
         self.monitor.update_standing(|standing| {
-            let open = count.iter().flat_map(|count| &count.open);
-            standing.own.retain(|index, _| open.clone().any(|comparison| comparison.index == *index));
+            standing.own.retain(|index, _| count.open.iter().any(|comparison| comparison.index == *index));
             standing.count = count;
             standing.set_undecided(&self.undecided);
             standing.broken_at = self.broken_at.map(|index| index.0);

@@ -1,22 +1,19 @@
 //! The entries that are neither commands nor member updates, and what a replica does with each.
 //!
-//! Each is [`CONTROL`] followed by a protobuf message. The first release of this crate ignores such an entry. It must
-//! not ignore a [`Control::Migrate`], so that one is sent as a session command, at which that release stops. A
-//! `Migrate` always follows the initial state, even if the version is 1.
+//! Each is [`CONTROL`] followed by a protobuf message. One that needs the time is sent as a session command with an
+//! envelope.
 
 use bytes::Bytes;
 use quorate_core::{Entry, Index, LogId, StateMachine, sessions::Command};
 use quorate_transport_quic::ClusterId;
 use tracing::info;
 
-use super::{
-    Announcement, Release, Replica, Runner,
-    release::{CONFIRM_PROTOCOL, RESET_PROTOCOL},
-};
+use super::{Announcement, Replica, Runner};
 use crate::{
     confirm::{Matched, Replies, Report, Verdict, Vote},
     error::Stopped,
     format::{envelope::Envelope, markers::CONTROL},
+    legacy,
     members::RaftMembers,
     state::Switch,
 };
@@ -28,17 +25,16 @@ pub(crate) enum Control {
     Compare(()),
     #[prost(message, tag = "2")]
     Initial(InitialPiece),
-    /// Switches to this version of the application, if all members still support it.
+    /// Follows the initial state, and takes it to the version of the founders, even if that is 1.
     #[prost(uint32, tag = "3")]
     Migrate(u32),
     /// A node was [forced](crate::backup::Recovery) out of the cluster with this id.
     #[prost(fixed64, tag = "4")]
     Recovered(u64),
-    /// Sets the clock to the time in the entry's envelope, if all members still support that.
+    /// Sets the clock to the time in the entry's envelope.
     #[prost(message, tag = "5")]
     ResetClock(()),
-    /// The gate: from here on, states are confirmed in the log. It is valid only with the current membership, which an
-    /// earlier snapshot does not tell a replica.
+    /// Only in a [`legacy`] log: from here on, states are confirmed.
     #[prost(message, tag = "6")]
     BeginConfirming(RaftMembers),
     #[prost(message, tag = "7")]
@@ -52,7 +48,7 @@ pub(crate) enum Control {
     /// Holds the cluster for this member, which is about to switch the version.
     #[prost(uint64, tag = "11")]
     Hold(u64),
-    /// Ends a hold, in place of `Migrate` with a switch.
+    /// Ends a hold, and may switch the version.
     #[prost(message, tag = "12")]
     EndHold(EndHold),
     #[prost(message, tag = "13")]
@@ -133,10 +129,6 @@ impl From<Control> for Bytes {
 pub(crate) enum Due {
     Initial,
     Migrate(u32),
-    BeginConfirming,
-    /// Like `BeginConfirming`, in a new cluster of which a founder has not started.
-    BeginConfirmingEarly,
-    /// Like `Migrate`, after the gate.
     Switch(u32),
 }
 
@@ -145,49 +137,32 @@ impl<M: StateMachine> Replica<M> {
         if self.takes_initial_state() {
             return Some(Due::Initial);
         }
-        if self.count.is_some() {
-            return self.offered_version().map(Due::Switch);
+        if self.is_forming() {
+            return self.next_version().map(Due::Migrate);
         }
-
-        // The gate comes before a migration, which it makes safer.
-        if self.can_begin_confirming() {
-            if Release::of_all(&self.members).is_some() {
-                return Some(Due::BeginConfirming);
-            }
-            // A founder that is slow to start must not leave the first commands unprotected.
-            if self.is_new() {
-                return Some(Due::BeginConfirmingEarly);
-            }
-        }
-        self.next_version().map(Due::Migrate)
+        self.offered_version().map(Due::Switch)
     }
 
-    /// Returns whether the cluster is still being formed, and has no data that a migration could harm.
-    pub(super) fn is_new(&self) -> bool {
-        // The runtime tests `restore` on the initial state, which belongs to no cluster.
-        let is_restored = self.restored_from.is_some_and(|cluster| cluster != 0);
-        self.count.is_none() && !self.has_writes && !is_restored
+    /// Returns whether the cluster has yet to agree on its first state. No node serves until it has.
+    pub(super) fn is_forming(&self) -> bool {
+        self.takes_initial_state() || self.recorded.is_some_and(|recorded| recorded.version == 0)
     }
 
-    fn can_begin_confirming(&self) -> bool {
-        let is_forming =
-            self.takes_initial_state() || self.recorded.is_some_and(|recorded| recorded.version == 0);
-        let is_supported =
-            Release::of_started(&self.members).is_some_and(|common| common.protocol >= CONFIRM_PROTOCOL);
-        self.count.is_none() && is_supported && !is_forming
-    }
-
-    /// Returns the highest version to which a [`Control::Migrate`] may switch now, if there is one.
+    /// Returns the highest version to which a [`Control::Migrate`] may go now, if there is one.
     fn next_version(&self) -> Option<u32> {
-        let current = self.recorded.map_or(1, |recorded| recorded.version);
-        // A founder that is slow to start must not hold up a new cluster.
-        let common =
-            if current == 0 { Release::of_started(&self.members) } else { Release::of_all(&self.members) };
-        let supported = common?.app;
+        match self.recorded {
+            // A founder that is slow to start must not hold up a new cluster.
+            Some(Recorded { version: 0, .. }) => {
+                self.members.started().map(|member| member.app_version).min()
+            }
+            _ if self.is_legacy() => legacy::next_version(&self.members, self.version()),
+            _ => None,
+        }
+    }
 
-        // After the gate, the version is switched during a hold instead.
-        let is_before_gate = self.count.is_none();
-        (is_before_gate && supported > current).then_some(supported)
+    fn could_begin_confirming(&self, members: &RaftMembers) -> bool {
+        let is_current = members.index == self.members.index;
+        self.is_legacy() && is_current && !self.is_forming() && !legacy::ignores_gate(&self.members)
     }
 
     /// Returns the envelope and the message in `entry`, if that is a control entry.
@@ -216,21 +191,20 @@ impl<M: StateMachine> Replica<M> {
             Some(Control::Initial(piece)) if piece.term == entry.id.term.0 => self.add_piece(&piece),
             Some(Control::Migrate(to)) if self.next_version().is_some_and(|next| next >= to) => {
                 self.migrate(index, entry.id, envelope, to, runner);
+                self.changed(index, 0);
                 self.compare(index);
             }
-            Some(Control::BeginConfirming(members))
-                if members.index == self.members.index && self.can_begin_confirming() =>
-            {
-                self.require_protocol(CONFIRM_PROTOCOL);
+            Some(Control::BeginConfirming(members)) if self.could_begin_confirming(&members) => {
+                self.recorded.get_or_insert(Recorded::FIRST);
                 self.begin_confirming(index, &members);
             }
             Some(Control::Report(report)) => self.count_report(report),
-            Some(Control::Matched(matched)) => self.count_match(matched),
+            Some(Control::Matched(matched)) => self.count.matched(matched),
             Some(Control::Keep(keep)) => self.keep(entry.id, keep),
             Some(Control::Announce(announcement)) => self.announce(announcement),
             Some(Control::Hold(member)) => self.hold_for_switch(entry.id, envelope, member),
             Some(Control::EndHold(end)) => self.end_hold(index, end, runner),
-            Some(Control::Vote(vote)) => self.count_vote(vote),
+            Some(Control::Vote(vote)) => self.count.vote(vote),
             Some(Control::Verdict(verdict)) => self.apply_verdict(entry.id, &verdict),
             Some(Control::Replies(replies)) => self.set_replier(entry.id, replies),
             Some(Control::Space(report)) => self.count_space(report),
@@ -238,7 +212,9 @@ impl<M: StateMachine> Replica<M> {
                 info!(%index, former = %ClusterId(former), "the cluster was recovered from a single node");
                 self.has_writes = true;
             }
-            Some(Control::ResetClock(())) if self.can_reset_clock() => self.reset_clock(entry.id, envelope),
+            Some(Control::ResetClock(())) if !legacy::ignores_clock_reset(&self.members) => {
+                self.reset_clock(entry.id, envelope);
+            }
             // The condition above does not hold, so the entry has no effect.
             Some(
                 Control::Initial(_)
@@ -256,7 +232,7 @@ impl<M: StateMachine> Replica<M> {
     /// Returns whether the cluster can still agree on an initial state: no command can have been applied.
     pub(super) fn takes_initial_state(&self) -> bool {
         let is_untouched = self.recorded.is_none() && self.sessions.open() == 0;
-        is_untouched && self.is_typed() && self.all_run_this_protocol()
+        is_untouched && self.is_typed() && !legacy::ignores_initial_state(&self.members)
     }
 
     fn add_piece(&mut self, piece: &InitialPiece) {
@@ -283,7 +259,7 @@ impl<M: StateMachine> Replica<M> {
             return;
         }
 
-        self.recorded = Some(Recorded { version: 0, initial_hash: self.whole_hash(), protocol: 0 });
+        self.recorded = Some(Recorded { version: 0, initial_hash: self.whole_hash() });
     }
 
     /// Migrates in the entry at `index`, as if that were `entry`.
@@ -313,7 +289,7 @@ impl<M: StateMachine> Replica<M> {
         if !self.has_given_up {
             let versions = self.version() + 1..=to;
             let switch =
-                Switch { entry, envelope, versions, applied_at: index, fires_timers: self.count.is_none() };
+                Switch { entry, envelope, versions, applied_at: index, fires_timers: self.is_legacy() };
             match runner {
                 Some(runner) => runner.switch_version(self.sessions.machine_mut(), switch),
                 None => self.adapter.switch_version(self.sessions.machine_mut(), switch),
@@ -324,10 +300,6 @@ impl<M: StateMachine> Replica<M> {
         self.recorded = Some(Recorded { version: to, ..self.recorded.unwrap_or_default() });
     }
 
-    pub(super) fn can_reset_clock(&self) -> bool {
-        Release::of_all(&self.members).is_some_and(|common| common.protocol >= RESET_PROTOCOL)
-    }
-
     fn reset_clock(&mut self, entry: LogId, envelope: Option<Envelope>) {
         let Some(envelope) = envelope else { return };
         if !self.is_typed() {
@@ -336,19 +308,6 @@ impl<M: StateMachine> Replica<M> {
 
         self.adapter.reset_clock(self.sessions.machine_mut(), entry, envelope);
         info!(index = %entry.index, "the service's clock was reset");
-
-        // An older release would compute other times from here on.
-        self.require_protocol(RESET_PROTOCOL);
-    }
-
-    fn require_protocol(&mut self, protocol: u32) {
-        let recorded = self.recorded.get_or_insert(Recorded { version: 1, ..Recorded::default() });
-        recorded.protocol = recorded.protocol.max(protocol);
-    }
-
-    /// See [`Recorded::protocol`].
-    pub(super) fn required_protocol(&self) -> u32 {
-        self.recorded.map_or(0, |recorded| recorded.protocol)
     }
 
     /// Returns the version of the application's state.
@@ -362,15 +321,17 @@ impl<M: StateMachine> Replica<M> {
     }
 }
 
-/// What the control entries have established.
+/// What the log has recorded about the state.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(super) struct Recorded {
-    /// The version of the last [`Control::Migrate`], or 0 if only the initial state has been recorded.
+    /// The version of the state, or 0 if only the initial state has been recorded.
     #[prost(uint32, tag = "1")]
     pub(super) version: u32,
     #[prost(fixed64, optional, tag = "2")]
     pub(super) initial_hash: Option<u64>,
-    /// The [protocol](super::PROTOCOL) that a member needs for this state, or 0 if that of 0.1.2 is enough.
-    #[prost(uint32, tag = "3")]
-    pub(super) protocol: u32,
+}
+
+impl Recorded {
+    /// For a cluster that has never recorded its initial state.
+    pub(super) const FIRST: Self = Self { version: 1, initial_hash: None };
 }

@@ -3,28 +3,19 @@
 use quorate_core::{Index, LogId, StateMachine};
 
 use super::Replica;
-use crate::confirm::{Cause, Count, Replies, Verdict, Vote};
+use crate::confirm::{Cause, Replies, Verdict};
 
 impl<M: StateMachine> Replica<M> {
     // ---- entries ----
 
-    pub(super) fn count_vote(&mut self, vote: Vote) {
-        if let Some(count) = &mut self.count {
-            count.vote(vote);
-        }
-    }
-
     pub(super) fn set_replier(&mut self, entry: LogId, Replies { build, term }: Replies) {
-        if let Some(count) = &mut self.count
-            && term == entry.term.0
-        {
-            count.verdicts.set_replier(build, entry.index.0);
+        if term == entry.term.0 {
+            self.count.verdicts.set_replier(build, entry.index.0);
         }
     }
 
     pub(super) fn apply_verdict(&mut self, entry: LogId, verdict: &Verdict) {
-        let Some(count) = &mut self.count else { return };
-        let is_valid = count.verdicts.decide(verdict, entry.term.0);
+        let is_valid = self.count.verdicts.decide(verdict, entry.term.0);
         if !is_valid {
             return;
         }
@@ -48,7 +39,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Notes a verdict in an entry that has yet to be applied, so that a corrected release does not run its steps.
     pub(super) fn expect_verdict(&mut self, entry: LogId, verdict: &Verdict) {
-        let decided = self.count.as_ref().map(|count| count.verdicts.decided).unwrap_or_default();
+        let decided = self.count.verdicts.decided;
         if verdict.follows(self.decided_ahead.max(decided), entry.term.0) {
             self.decided_ahead = verdict.through;
             self.monitor.failures.skip(&verdict.failed, false);
@@ -80,7 +71,7 @@ impl<M: StateMachine> Replica<M> {
             self.has_given_up = true;
             self.broken_at = Some(index);
         }
-        self.publish(index);
+        self.publish();
     }
 
     /// Returns whether a reply to a command may leave this replica.
@@ -89,7 +80,7 @@ impl<M: StateMachine> Replica<M> {
 
         // The log must name the build that replies, so that the members can tell on which builds a step must fail. A
         // hand-written state machine has no failed steps.
-        let is_replier = self.count.as_ref().is_none_or(|count| count.verdicts.is_replier(self.checks.build));
+        let is_replier = self.count.verdicts.is_replier(self.checks.build);
         let may_build_reply = is_replier || !self.is_typed();
 
         may_show_state && may_build_reply
@@ -108,9 +99,8 @@ impl<M: StateMachine> Replica<M> {
         let is_overdue =
             self.undecided.first().is_some_and(|first| self.monitor.failures.is_overdue(first.step));
         let is_unseen =
-            |count: &Count| !self.undecided.iter().any(|failure| count.verdicts.may_be_acknowledged(failure));
-        let may_store_undecided =
-            is_overdue && self.adapter.kind().is_on_disk() && self.count.as_ref().is_some_and(is_unseen);
+            || !self.undecided.iter().any(|failure| self.count.verdicts.may_be_acknowledged(failure));
+        let may_store_undecided = is_overdue && self.adapter.kind().is_on_disk() && is_unseen();
 
         self.is_undecided() && !may_store_undecided
     }
@@ -147,7 +137,7 @@ impl<M: StateMachine> Replica<M> {
         if self.rebuilds_until.is_some_and(|until| until <= index) {
             self.rebuilds_until = None;
             self.publish_variants();
-            self.publish(index);
+            self.publish();
         }
     }
 }

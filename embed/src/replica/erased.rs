@@ -7,13 +7,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{Index, LogId, NodeId, StateMachine};
+use quorate_core::{LogId, NodeId, StateMachine};
 use quorate_runtime_tokio::{AnyMachine, BoxFuture};
 
-use super::{Announcement, Due, Replica};
+use super::{Announcement, Due, PROTOCOL, Replica};
 use crate::{
     confirm::Step,
-    format::{CodecError, Formats, envelope::Envelope},
+    format::{CodecError, envelope::Envelope},
     problem::catch,
     state::{
         Adapter, Kind, Replicate, Switch, Verdict,
@@ -26,25 +26,19 @@ pub(crate) trait AnyReplica {
     fn due(&self) -> Option<Due>;
     fn export(&self) -> Result<Bytes, CodecError>;
     fn initial_hash(&self) -> Option<u64>;
-    fn record_hash(&self) -> Option<u64>;
     fn has_arbitrary_hash(&self) -> bool;
-    fn can_reset_clock(&self) -> bool;
     fn takes_snapshots(&self) -> bool;
     /// Returns whether the application's state must not be used, because a failed step awaits its verdict.
     fn is_undecided(&self) -> bool;
     /// If nothing has changed since the last confirmation, returns whether the state still matches it.
     fn check_at_rest(&self) -> Option<bool>;
-    /// Returns the index of the membership that the member list reflects.
-    fn membership_index(&self) -> Index;
-    /// Returns whether nothing in the application's log keeps the first release of this crate from running.
-    fn admits_first_release(&self) -> bool;
     fn check_timers(&self) -> Result<(), String>;
     fn rehearse(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String>;
     fn due_announcement(&self, node: NodeId, offers: u32, is_manual: bool) -> Option<Announcement>;
     fn offers(&self) -> Vec<(NodeId, u32)>;
     /// Returns whether any member has announced that a switch needs the operator's word.
     fn is_manual(&self) -> bool;
-    fn is_new(&self) -> bool;
+    fn is_forming(&self) -> bool;
     fn check_release(&self, check: Check, envelope: Option<Envelope>) -> Option<BoxFuture<Verdict>>;
     fn upkeep(&self, is_space_low: bool) -> Option<BoxFuture<()>>;
     /// Returns the members that have published the same versions as this node's release has.
@@ -72,7 +66,9 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
     }
 
     fn members_on_this_release(&self) -> Vec<NodeId> {
-        let members = self.members.members.iter().filter(|member| member.version == self.release().pack());
+        let own = (PROTOCOL, self.adapter.version());
+        let members =
+            self.members.members.iter().filter(|member| (member.protocol, member.app_version) == own);
         members.map(|member| NodeId(member.id)).collect()
     }
 
@@ -80,16 +76,8 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
         Self::initial_hash(self)
     }
 
-    fn record_hash(&self) -> Option<u64> {
-        Self::record_hash(self)
-    }
-
     fn has_arbitrary_hash(&self) -> bool {
         Self::has_arbitrary_hash(self)
-    }
-
-    fn can_reset_clock(&self) -> bool {
-        Self::can_reset_clock(self)
     }
 
     fn is_undecided(&self) -> bool {
@@ -102,14 +90,6 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
 
     fn check_at_rest(&self) -> Option<bool> {
         Self::check_at_rest(self, || self.split_hash())
-    }
-
-    fn membership_index(&self) -> Index {
-        Index(self.members.index)
-    }
-
-    fn admits_first_release(&self) -> bool {
-        self.is_typed() && self.recorded.is_none()
     }
 
     fn check_timers(&self) -> Result<(), String> {
@@ -134,8 +114,8 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
         self.releases.is_manual(&self.members)
     }
 
-    fn is_new(&self) -> bool {
-        Self::is_new(self)
+    fn is_forming(&self) -> bool {
+        Self::is_forming(self)
     }
 
     fn check_release(&self, check: Check, envelope: Option<Envelope>) -> Option<BoxFuture<Verdict>> {
@@ -157,7 +137,7 @@ pub(super) trait AnyAdapter<M>: Debug + Send + Sync + UnwindSafe + RefUnwindSafe
     fn reset_clock(&self, machine: &mut M, entry: LogId, envelope: Envelope);
     fn report_gap(&self, machine: &M);
     fn release_events(&self, machine: &M, undecided: Option<Step>);
-    fn configure(&self, machine: &mut M, formats: Formats, settings: Settings);
+    fn configure(&self, machine: &mut M, settings: Settings);
     fn check_release(&self, machine: &M, check: Check, switch: Option<Switch>) -> Option<BoxFuture<Verdict>>;
     fn upkeep(&self, machine: &M, is_space_low: bool) -> Option<BoxFuture<()>>;
     fn export(&self, machine: &M) -> Result<Bytes, CodecError>;
@@ -205,8 +185,8 @@ impl<S: Replicate> AnyAdapter<S::Machine> for PhantomData<fn(S)> {
         }
     }
 
-    fn configure(&self, machine: &mut S::Machine, formats: Formats, settings: Settings) {
-        S::PrivateAdapter::configure(machine, formats, settings);
+    fn configure(&self, machine: &mut S::Machine, settings: Settings) {
+        S::PrivateAdapter::configure(machine, settings);
     }
 
     fn check_release(

@@ -9,7 +9,6 @@ mod control;
 mod deciding;
 mod erased;
 mod offline;
-mod release;
 mod snapshot;
 mod switching;
 
@@ -22,19 +21,18 @@ use quorate_core::{
     StateMachine,
     sessions::{self, Limits, Sessions},
 };
-use tokio::time::Instant;
 use tracing::error;
 
 use crate::{
     confirm::{Count, Failure, Standing, Step},
-    env::RecordedHash,
     error::{Error, Stopped},
     format::{
         envelope::Envelope,
         markers::{CONTROL, MEMBERS},
         names::Names,
     },
-    members::{Change, Kind, MemberList, MembershipError, RaftMembers, Receipt, Registry, Update},
+    legacy::{self, RecordedHash},
+    members::{Change, MemberList, MembershipError, RaftMembers, Receipt, Record, Registry, Update},
     problem::catch,
     state::{Adapter as _, Kind as StateKind, Monitor, Replicate, disk::Settings},
 };
@@ -46,8 +44,11 @@ pub(crate) use confirming::Checks;
 pub(crate) use control::{Control, Due, EndHold, InitialPiece, Keep, SpaceReport};
 pub(crate) use erased::{AnyReplica, DowncastReplica};
 pub(crate) use offline::Runner;
-pub(crate) use release::{MAX_APP_VERSION, PROTOCOL, Release};
 pub(crate) use switching::Announcement;
+
+/// The [protocol](MemberList::protocol) of this crate's entries. A change of their meaning needs the next one, and
+/// takes effect once the list has that.
+pub(crate) const PROTOCOL: u32 = 5;
 
 /// Returns whether `payload` is a member update or a control entry. No command of the server starts like those.
 pub(crate) const fn is_own_entry(payload: &[u8]) -> bool {
@@ -69,8 +70,7 @@ pub struct Replica<M> {
     recorded: Option<Recorded>,
     /// The part of the initial state that has been applied.
     pieces: Vec<u8>,
-    /// `None` before the gate: the entry from which states are confirmed in the log (decision 51).
-    count: Option<Count>,
+    count: Count,
     releases: Releases,
 
     // The remaining fields are not replicated.
@@ -145,7 +145,7 @@ impl<M: StateMachine> Replica<M> {
             sessions: Sessions::new(machine, LIMITS).map_err(|error| Error::Config(error.to_string()))?,
             recorded: None,
             pieces: Vec::new(),
-            count: None,
+            count: Count::default(),
             releases: Releases::default(),
             adapter: erased::adapter_of::<S>(),
             names: S::PrivateAdapter::names(),
@@ -175,11 +175,11 @@ impl<M: StateMachine> Replica<M> {
             Ok(stopped) => Error::Stopped(*stopped),
             Err(error) => Error::Start(format!("cannot read the state's checkpoint: {error}")),
         })?;
-        replica.publish(Index(1));
+        replica.publish();
         Ok(replica)
     }
 
-    /// Sets the node's checks, and the hash that its previous run has recorded for the replay.
+    /// Sets the node's checks, and the hash that its node file has for the replay.
     pub(crate) fn with_checks(mut self, checks: Checks, hash: Option<RecordedHash>) -> Self {
         self.checks = checks;
         let is_withdrawn = checks.enforces && self.monitor.standing().departure.is_some();
@@ -189,7 +189,7 @@ impl<M: StateMachine> Replica<M> {
         self.expected = hash.filter(|hash| hash.index > self.applied().index.0);
         self.monitor.set_replaying(self.expected.is_some());
 
-        self.publish(Index(1));
+        self.publish();
         self
     }
 
@@ -197,23 +197,6 @@ impl<M: StateMachine> Replica<M> {
     #[must_use]
     pub const fn machine(&self) -> &M {
         self.sessions.machine()
-    }
-
-    /// Hashes the application's state, and passes the hash to the monitor for the node file.
-    fn record_hash(&self) -> Option<u64> {
-        let began = Instant::now();
-        let hash = self.whole_hash();
-        let mut hashed = self.monitor.hashed();
-        hashed.took = began.elapsed();
-
-        // A hand-written state machine has no versions, so it may change its hash between releases.
-        if let Some(last) = self.last
-            && let Some(hash) = hash
-            && self.is_typed()
-        {
-            hashed.recorded_hash = Some(RecordedHash { index: last.index.0, term: last.term.0, hash });
-        }
-        hash
     }
 
     /// Returns the application's hash. One that panics counts as none.
@@ -231,37 +214,42 @@ impl<M: StateMachine> Replica<M> {
         self.adapter.kind().is_typed()
     }
 
-    fn release(&self) -> Release {
-        Release { protocol: PROTOCOL, app: self.adapter.version() }
+    /// Returns whether the entries follow the [`legacy`] rules of a log without confirmations.
+    const fn is_legacy(&self) -> bool {
+        self.members.cluster != 0 && !self.count.has_begun()
     }
 
-    /// Returns whether a member has started, and none runs the first release of this crate.
-    fn all_run_this_protocol(&self) -> bool {
-        Release::of_started(&self.members).is_some_and(|common| !common.is_first())
+    /// Fails if the other members have moved on to a protocol that this release does not know.
+    fn check_protocol(&self) -> Result<(), StateError> {
+        if self.members.protocol() > PROTOCOL {
+            return Err("the cluster's data needs a newer release of quorate; upgrade this node".into());
+        }
+        Ok(())
     }
 
-    /// Passes on what follows from the member list and the version, as of `index`.
-    fn publish(&mut self, index: Index) {
+    /// Passes on what follows from the member list and the version.
+    fn publish(&mut self) {
         // A withdrawn state is going to be replaced or chosen, whatever the verdicts are.
         if self.is_withdrawn() {
             self.undecided.clear();
         }
 
         let version = self.version();
-        let is_out_of_space = self.count.as_ref().is_some_and(|count| count.full_voters().next().is_some());
+        let is_out_of_space = self.count.full_voters().next().is_some();
+        let is_legacy = self.is_legacy();
 
         // A rebuild applies old entries again, which the node must not see.
         if self.rebuilds_until.is_none() {
             self.monitor.is_out_of_space.set(is_out_of_space);
-            self.monitor.publish(index, version, self.all_run_this_protocol());
-            self.monitor.failures.are_allowed.set(self.count.is_some());
+            self.monitor.set_version(version);
+            self.monitor.failures.are_allowed.set(!is_legacy);
             self.monitor.failures.stop_at_panic.set(self.checks.stops_at_panic);
             self.release_decided();
             self.publish_count();
         }
 
-        let settings = Settings { version, is_past_gate: self.count.is_some(), is_out_of_space };
-        self.adapter.configure(self.sessions.machine_mut(), self.monitor.formats(), settings);
+        let settings = Settings { version, is_legacy, is_out_of_space };
+        self.adapter.configure(self.sessions.machine_mut(), settings);
     }
 
     /// Finishes the entry `id`.
@@ -284,7 +272,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Ends the replay, which has reached or passed the recorded hash with the entry `id`. Stops the node instead if
-    /// the state differs from the recorded one (decision 41).
+    /// the state differs from the recorded one.
     fn verify_replay(&self, id: LogId, expected: RecordedHash) {
         // It is another entry if a snapshot has skipped that one, or the store is an older copy that never had it.
         let is_recorded_entry = expected.index == id.index.0 && expected.term == id.term.0;
@@ -330,25 +318,18 @@ impl<M: StateMachine> Replica<M> {
             return Err(MembershipError::Invalid(format!("the leader of term {} was deposed", update.term)));
         }
 
-        // With `Add`, Raft would promote the node as soon as it has the log, whatever it has computed from that.
-        if let Some(Change::Request(request)) = &mut update.change
-            && request.kind() == Kind::Add
-            && self.count.is_some()
-        {
-            request.set_kind(Kind::Join);
-        }
-
+        legacy::convert_update(&mut update, self.count.has_begun());
         let former_cluster = self.members.cluster;
         let receipt = self.members.apply(&update)?;
 
-        // The state was restored or recovered into a new cluster, whose members have confirmed nothing yet.
-        if let Some(Change::Initialize(members)) = &update.change
-            && self.members.cluster != former_cluster
-            && self.count.is_some()
-        {
-            self.releases.retain(|_| false);
-            self.publish_variants();
-            self.begin_confirming(entry.id.index, members);
+        if let Some(Change::Initialize(members)) = &update.change {
+            // A state that was restored or recovered has new members, which have confirmed nothing yet.
+            let is_new_cluster = self.members.cluster != former_cluster;
+            let begins = if self.count.has_begun() { is_new_cluster } else { !legacy::is_old(&update) };
+            if begins {
+                self.releases.retain(|_| false);
+                self.begin_confirming(entry.id.index, members);
+            }
         }
         Ok(receipt)
     }
@@ -358,13 +339,13 @@ impl<M: StateMachine> Replica<M> {
         let reply = if let Some(update) = entry.payload.strip_prefix(&[MEMBERS]) {
             let result = self.update(entry, update);
             self.publish_variants();
-            self.publish(entry.id.index);
+            self.publish();
             ReplicaReply::Members(result)
         } else if self.is_held(entry) {
             ReplicaReply::Held
         } else if let Some((envelope, message)) = self.control_in(entry) {
             self.apply_control(entry, envelope, &message, runner);
-            self.publish(entry.id.index);
+            self.publish();
             ReplicaReply::Session(sessions::Reply::Applied(Bytes::new()))
         } else {
             self.apply_session(entry, runner)
@@ -422,6 +403,9 @@ impl<M: StateMachine> StateMachine for Replica<M> {
         if let Some(error) = self.error.as_deref() {
             return Some(error.into());
         }
+        if let Err(error) = self.check_protocol() {
+            return Some(error);
+        }
 
         // An error no longer matters in a state that is going to be replaced.
         self.sessions.apply_error().filter(|_| !self.has_given_up)
@@ -448,7 +432,7 @@ impl<M: StateMachine> StateMachine for Replica<M> {
         self.follow_members(id.index, &RaftMembers::of(id.index, membership));
         self.releases.retain(|node| membership.contains(NodeId(node)));
         self.publish_variants();
-        self.publish(id.index);
+        self.publish();
         self.applied_entry(id);
     }
 
@@ -485,18 +469,14 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        if self.has_given_up {
+        // Replicas start with their own initial states, and read an older member list in different ways.
+        let is_comparable = self.members.protocol() >= Self::OLDEST_PROTOCOL && !self.is_forming();
+        if self.has_given_up || !is_comparable {
             return None;
         }
 
-        let state = if self.count.is_some() { self.current_hash()?.contents } else { self.record_hash()? };
         let members = u64::from(crc32c::crc32c(&self.members.encode_to_vec()));
-        if self.all_run_this_protocol() {
-            Some(state ^ members ^ (u64::from(self.version()) << 32))
-        } else {
-            // The hash of the first release, which includes the cached replies.
-            Some(self.sessions.state_hash()? ^ members)
-        }
+        Some(self.current_hash()?.contents ^ members ^ (u64::from(self.version()) << 32))
     }
 
     /// An unverified replay is not compared: two nodes with the same wrong release could outvote the right one.
@@ -539,7 +519,7 @@ impl<M: StateMachine> StateMachine for Replica<M> {
             self.monitor.origin.set(None);
         }
 
-        self.publish(before.plus(1));
+        self.publish();
         self.monitor.applied.notify_waiters();
         Ok(())
     }
@@ -560,23 +540,13 @@ impl Source for Counted<'_> {
 }
 
 impl<M: StateMachine> Registry for Replica<M> {
-    const VERSION: u32 = PROTOCOL;
+    const PROTOCOL: u32 = PROTOCOL;
+    const OLDEST_PROTOCOL: u32 = 5;
 
-    fn supported_version(&self) -> u32 {
-        self.release().pack()
-    }
-
-    fn check_joiner(&self, version: u32) -> Result<(), String> {
-        let joiner = Release::unpack(version);
-        if joiner.app < self.version() {
-            return Err(Stopped::Outdated { cluster: self.version(), release: joiner.app }.to_string());
-        }
-
-        let excludes_first = self.recorded.is_some() || self.all_run_this_protocol();
-        let is_excluded = joiner.is_first() && excludes_first;
-        if is_excluded || joiner.protocol < self.required_protocol() {
+    fn check_joiner(&self, record: &Record) -> Result<(), String> {
+        if record.app_version < self.version() {
             return Err(
-                "the cluster's data needs a newer release of quorate than this node's; upgrade it".into()
+                Stopped::Outdated { cluster: self.version(), release: record.app_version }.to_string()
             );
         }
         Ok(())
@@ -586,18 +556,8 @@ impl<M: StateMachine> Registry for Replica<M> {
         self.has_writes || self.restored_from == Some(cluster)
     }
 
-    fn can_replace_learner(&self) -> bool {
-        // A member that has published no version may run the first release, unless that cannot read the log.
-        let is_settled = self.recorded.is_some() || !Release::unpack(self.members.version()).is_first();
-        is_settled && self.all_run_this_protocol()
-    }
-
-    fn has_standbys(&self) -> bool {
-        self.count.is_some()
-    }
-
     fn may_vote(&self, id: u64) -> bool {
-        self.count.as_ref().is_none_or(|count| !count.unproven.contains_key(&id))
+        !self.count.unproven.contains_key(&id)
     }
 
     fn member_list(&self) -> &MemberList {

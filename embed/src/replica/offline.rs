@@ -46,7 +46,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Skips those of `steps` that no verdict so far, or ahead, has decided.
     pub(crate) fn skip_undecided(&self, mut steps: Vec<Step>) {
-        let decided = self.count.as_ref().map(|count| count.verdicts.decided).unwrap_or_default();
+        let decided = self.count.verdicts.decided;
         steps.retain(|step| *step > decided.max(self.decided_ahead));
         self.monitor.failures.skip(&steps, false);
     }
@@ -143,11 +143,7 @@ impl<M: StateMachine> Replica<M> {
     pub(crate) fn succeed<O: StateMachine>(&mut self, other: &Replica<O>, at: LogId) {
         self.members = other.members.clone();
         self.count = other.count.clone();
-        self.recorded = Some(Recorded {
-            version: self.adapter.version(),
-            initial_hash: None,
-            protocol: other.required_protocol(),
-        });
+        self.recorded = Some(Recorded { version: self.adapter.version(), initial_hash: None });
         self.last = Some(at);
         self.leave_history(at);
     }
@@ -156,6 +152,6 @@ impl<M: StateMachine> Replica<M> {
     pub(crate) fn leave_history(&mut self, at: LogId) {
         self.releases = Releases::default();
         self.changed(at.index, 0);
-        self.publish(at.index);
+        self.publish();
     }
 }

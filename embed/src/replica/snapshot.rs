@@ -1,20 +1,17 @@
-//! The snapshot of a [`Replica`]: [`SNAPSHOT_MAGIC`], a version byte, the member list, from version 2 a [`Recorded`],
-//! from version 3 a [`Gated`], and the snapshot of the sessions. Each message is preceded by its length as 4 little-endian bytes.
-//!
-//! Version 1 is written while nothing is recorded, which is so for as long as a member runs the first release of this
-//! crate. Version 3 is written once [`Recorded::protocol`] is set, which 0.1.2 would ignore.
+//! The snapshot of a [`Replica`]: [`SNAPSHOT_MAGIC`], [`VERSION`], the member list and an [`Established`] as
+//! [messages](message), and the snapshot of the sessions.
 
 use std::sync::{Arc, Weak};
 
-use prost::Message;
 use quorate_core::{Frozen, Sink, SnapshotInfo, Source, StateError, StateMachine};
 use tracing::error;
 
-use super::{PROTOCOL, Replica, control::Recorded, switching::Releases};
+use super::{Replica, control::Recorded, switching::Releases};
 use crate::{
     confirm::{Count, Failure},
     error::Stopped,
-    format::markers::SNAPSHOT_MAGIC,
+    format::{markers::SNAPSHOT_MAGIC, message},
+    legacy,
     members::MemberList,
     problem::{Problem, ProblemKind, catch},
     state::Monitor,
@@ -22,36 +19,37 @@ use crate::{
 
 const NOT_WRITTEN: &str = "written, so there is no snapshot or backup";
 
-/// Bounds the allocation for a message of a damaged snapshot.
-const MAX_MESSAGE_BYTES: u32 = 16 << 20;
+const VERSION: u8 = 4;
 
 /// The replicated state of a replica, apart from its sessions.
 pub(super) struct Head {
     members: MemberList,
-    recorded: Option<Recorded>,
-    gated: Gated,
+    established: Established,
 }
 
-/// What exists only after the gate of decision 51.
+/// What the control entries have established.
 #[derive(Clone, prost::Message)]
-struct Gated {
-    #[prost(message, optional, tag = "1")]
-    count: Option<Count>,
+struct Established {
+    #[prost(message, required, tag = "1")]
+    count: Count,
     #[prost(message, required, tag = "2")]
     releases: Releases,
     /// See [`Replica::must_await_verdict`].
     #[prost(message, repeated, tag = "3")]
     undecided: Vec<Failure>,
+    #[prost(message, optional, tag = "4")]
+    recorded: Option<Recorded>,
 }
 
 impl<M: StateMachine> Replica<M> {
     pub(super) fn head(&self) -> Head {
-        let gated = Gated {
+        let established = Established {
             count: self.stored_count(),
             releases: self.releases.clone(),
             undecided: self.undecided.clone(),
+            recorded: self.recorded,
         };
-        Head { members: self.members.clone(), recorded: self.recorded, gated }
+        Head { members: self.members.clone(), established }
     }
 
     pub(super) fn freeze_all(&self) -> Option<Box<dyn Frozen>> {
@@ -88,7 +86,7 @@ impl<M: StateMachine> Replica<M> {
 
         // A replay's backup begins a new cluster, in which no verdict follows.
         let mut head = self.head();
-        head.gated.undecided.clear();
+        head.established.undecided.clear();
         Some(Box::new(FrozenReplica { head, sessions, monitor: Weak::new() }))
     }
 
@@ -119,36 +117,24 @@ impl<M: StateMachine> Replica<M> {
 
     /// Restores the [`Head`], and checks that this release can continue from it.
     pub(super) fn read_head(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
-        let version = read_header(state)?;
-
-        let members = read_message(state)?.filter(MemberList::is_valid);
-        self.members = members.ok_or("the snapshot's member list is damaged")?;
-        self.recorded = match version {
-            1 => None,
-            _ => Some(read_message(state)?.ok_or("the snapshot's version record is damaged")?),
-        };
-        let gated = match version {
-            1 | 2 => Gated::default(),
-            _ => read_message(state)?.ok_or("the snapshot's record of confirmations is damaged")?,
-        };
-
-        self.count = gated.count;
-        self.releases = gated.releases;
-        self.undecided = gated.undecided;
+        let Head { members, established } = Head::read(state)?;
+        self.members = members;
+        self.count = established.count;
+        self.releases = established.releases;
+        self.undecided = established.undecided;
+        self.recorded = established.recorded;
         self.pieces = Vec::new();
 
-        if self.required_protocol() > PROTOCOL {
-            return Err("the snapshot needs a newer release of quorate; upgrade this node".into());
-        }
+        self.check_protocol()?;
         self.check_application()?;
 
         let cluster = self.version();
-        let release = self.release().app;
+        let release = self.adapter.version();
         if cluster > release {
             return Err(Stopped::Outdated { cluster, release }.into());
         }
 
-        self.monitor.set_changed_at(self.count.as_ref().map_or(0, |count| count.changed));
+        self.monitor.set_changed_at(self.count.changed);
         self.publish_variants();
         Ok(())
     }
@@ -170,54 +156,39 @@ fn read_header(state: &mut dyn Source) -> Result<u8, StateError> {
     if !complete || magic != *SNAPSHOT_MAGIC {
         return Err("not a snapshot of a `quorate::Node`".into());
     }
-    if !(1..=3).contains(&version) {
-        return Err(format!("unknown snapshot version {version}; this release supports 1 to 3").into());
+    if !(1..=VERSION).contains(&version) {
+        return Err(
+            format!("unknown snapshot version {version}; this release supports 1 to {VERSION}").into()
+        );
     }
     Ok(version)
 }
 
-/// Returns `None` if the message is damaged.
-pub(super) fn read_message<T: Message + Default>(state: &mut dyn Source) -> Result<Option<T>, StateError> {
-    let mut length = [0; 4];
-    if state.read(&mut length)? < length.len() {
-        return Ok(None);
-    }
-
-    let length = u32::from_le_bytes(length);
-    let mut bytes = vec![0; length.min(MAX_MESSAGE_BYTES) as usize];
-    let complete = state.read(&mut bytes)? == length as usize;
-    if !complete {
-        return Ok(None);
-    }
-    Ok(T::decode(&*bytes).ok())
-}
-
 impl Head {
-    pub(super) fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        let version = match self.recorded {
-            None => 1,
-            Some(Recorded { protocol: 0, .. }) => 2,
-            Some(_) => 3,
+    fn read(state: &mut dyn Source) -> Result<Self, StateError> {
+        let (members, established) = match read_header(state)? {
+            VERSION => (
+                message::read(state, "the snapshot's member list")?,
+                message::read(state, "the snapshot's confirmations")?,
+            ),
+            older => {
+                let (members, recorded, established) = legacy::read_replica_head(older, state)?;
+                (members, Established { recorded, ..established })
+            }
         };
 
-        out.put(SNAPSHOT_MAGIC)?;
-        out.put(&[version])?;
-        write_message(&self.members, out)?;
-
-        if let Some(recorded) = &self.recorded {
-            write_message(recorded, out)?;
+        if !MemberList::is_valid(&members) {
+            return Err("the snapshot's member list is damaged".into());
         }
-        if version >= 3 {
-            write_message(&self.gated, out)?;
-        }
-        Ok(())
+        Ok(Self { members, established })
     }
-}
 
-pub(super) fn write_message(message: &impl Message, out: &mut dyn Sink) -> Result<(), StateError> {
-    let bytes = message.encode_to_vec();
-    out.put(&u32::try_from(bytes.len())?.to_le_bytes())?;
-    out.put(&bytes)
+    pub(super) fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
+        out.put(SNAPSHOT_MAGIC)?;
+        out.put(&[VERSION])?;
+        message::write(&self.members, out)?;
+        message::write(&self.established, out)
+    }
 }
 
 struct FrozenReplica {

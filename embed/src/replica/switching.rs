@@ -1,9 +1,9 @@
-//! What the members' releases offer, and the switch to a new version after the gate (decision 52).
+//! What the members' releases offer, and the switch to a new version (decision 52).
 
 use quorate_core::{Index, LogId, NodeId, StateMachine, Term};
 use quorate_runtime_tokio::BoxFuture;
 
-use super::{Release, Replica, Runner, control::EndHold};
+use super::{Replica, Runner, control::EndHold};
 use crate::{
     confirm::Hold,
     error::Stopped,
@@ -74,7 +74,7 @@ impl<M: StateMachine> Replica<M> {
         let own = Announcement { node: node.0, offers, is_manual, application, variants: self.names.paths() };
 
         let is_known = self.releases.of(node.0) == Some(&own);
-        let is_due = self.count.is_some() && self.is_typed() && !is_known;
+        let is_due = self.is_typed() && !is_known;
         is_due.then_some(own)
     }
 
@@ -88,11 +88,11 @@ impl<M: StateMachine> Replica<M> {
         // A cluster belongs to the application whose names it has recorded.
         let is_foreign =
             application.as_ref().is_some_and(|bound| announcement.application.is_foreign_to(bound));
-        if self.count.is_none() || is_foreign {
+        if is_foreign {
             return;
         }
 
-        if Release::unpack(member.version).app <= version {
+        if member.app_version <= version {
             variants_of_version.clone_from(&announcement.variants);
         }
         if application.is_none() {
@@ -135,7 +135,7 @@ impl<M: StateMachine> Replica<M> {
         }
 
         // Until the switch, a rollback can return to the previous release.
-        let is_switch_pending = self.release().app > self.version();
+        let is_switch_pending = self.adapter.version() > self.version();
         if is_switch_pending {
             for variant in self.names.unknown_to(&self.releases.variants_of_version) {
                 unknown.push((None, variant));
@@ -153,7 +153,7 @@ impl<M: StateMachine> Replica<M> {
             members.iter().filter(|member| !joining.contains(&member.id) && !absent.contains(&member.id));
         members.map(|member| {
             let offers = self.releases.of(member.id).map_or(1, |announcement| announcement.offers);
-            (NodeId(member.id), offers.min(Release::unpack(member.version).app))
+            (NodeId(member.id), offers.min(member.app_version))
         })
     }
 
@@ -206,7 +206,7 @@ impl<M: StateMachine> Replica<M> {
             envelope,
             versions: self.version() + 1..=version,
             applied_at: entry.index,
-            fires_timers: self.count.is_none(),
+            fires_timers: false,
         }
     }
 
@@ -219,7 +219,7 @@ impl<M: StateMachine> Replica<M> {
     ) {
         let is_offered =
             self.offered_version().is_some_and(|offered| (self.version() + 1..=offered).contains(&switch_to));
-        let Some(count) = &mut self.count else { return };
+        let count = &mut self.count;
         let Some(hold) = count.hold.clone().filter(|current| current.index == hold) else { return };
         count.release();
 

@@ -32,7 +32,7 @@ pub fn path_in(base: &Path, written: &OsStr) -> Result<PathBuf, String> {
 
     match expand(text) {
         Ok(expanded) if expanded == written => Ok(literal),
-        // Up to 0.1.2, `~/q` created a store in a directory named `~`. Its node must not start empty elsewhere.
+        // If a directory named `~` has the store, its node must not start empty elsewhere.
         Ok(_) if is_in_use(&literal) => Ok(literal),
         Ok(expanded) => Ok(base.join(expanded)),
         Err(_) if shell_syntax_exists(&literal) => Ok(literal),

@@ -22,7 +22,7 @@ use super::{
 use crate::{
     error::{Error, Result, Stopped},
     format::{
-        CodecError, Formats,
+        CodecError,
         codec::Declined,
         envelope::Envelope,
         names::{Names, Variant},
@@ -48,7 +48,7 @@ pub trait Adapter<S: Replicate> {
         true
     }
 
-    fn encode(command: S::Command, formats: Formats) -> Result<Bytes>;
+    fn encode(command: S::Command) -> Result<Bytes>;
 
     fn decode(reply: Bytes) -> Result<S::Reply>;
 
@@ -143,8 +143,8 @@ pub trait Adapter<S: Replicate> {
         None
     }
 
-    /// Tells the machine the formats that it may write, and what the log has established.
-    fn configure(_machine: &mut S::Machine, _formats: Formats, _settings: Settings) {}
+    /// Tells the machine what the log has established.
+    fn configure(_machine: &mut S::Machine, _settings: Settings) {}
 
     /// Returns bytes from which a restore recreates the initial state, or none if every replica starts with the same.
     fn export(_machine: &S::Machine) -> Result<Bytes, CodecError> {
@@ -181,7 +181,7 @@ pub struct Switch {
     pub(crate) versions: RangeInclusive<u32>,
     /// The entry that really applies it, to which its events belong.
     pub(crate) applied_at: Index,
-    /// Only before the gate. A timer that fails would leave a state that was not rehearsed on.
+    /// Only in a [`legacy`](crate::legacy) entry. A timer that fails would leave a state that was not rehearsed on.
     pub(crate) fires_timers: bool,
 }
 

@@ -32,7 +32,7 @@ const LOG_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Failures {
-    /// Whether the cluster has passed the gate, so that a step may fail.
+    /// Whether a step may fail. Without a replica, and in [`legacy`](crate::legacy) entries, it stops the state machine.
     pub(crate) are_allowed: Flag,
     /// Steps are skipped as usual, but one that this node cannot apply stops it.
     pub(crate) stop_at_panic: Flag,

@@ -19,9 +19,8 @@ use tokio::sync::{Notify, futures::Notified};
 use super::{disk::Usage, failures::Failures, stopwatch::Stopwatch};
 use crate::{
     confirm::{Cause, Standing},
-    env::RecordedHash,
     error::Stopped,
-    format::{Formats, hash::StateHash, names::Variant},
+    format::{hash::StateHash, names::Variant},
     problem::Problems,
 };
 
@@ -29,9 +28,7 @@ use crate::{
 pub(crate) struct Monitor {
     /// The version of the application's state.
     version: AtomicU32,
-    /// The index from which no member has run release 0.1.1 of this crate or an earlier one, or 0 while one does.
-    current_since: AtomicU64,
-    /// The replay has yet to reach the hash that the node's previous run has recorded.
+    /// The replay has yet to reach its [recorded hash](crate::legacy::RecordedHash).
     replaying: AtomicBool,
     hashed: Mutex<Hashed>,
     fault: OnceLock<Stopped>,
@@ -123,10 +120,7 @@ impl Flag {
 /// The latest hash of the application's state.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Hashed {
-    pub(crate) recorded_hash: Option<RecordedHash>,
     pub(crate) took: Duration,
-    /// A majority has another state.
-    pub(crate) is_wrong: bool,
     /// The hash of the comparison at this index, until the runtime has asked for it too.
     pub(crate) compared: Option<(Index, Option<StateHash>)>,
 }
@@ -136,21 +130,7 @@ impl Monitor {
         self.version.load(Acquire)
     }
 
-    /// Returns the index from which different hashes prove that states differ. While a member runs release
-    /// 0.1.1 or earlier, hashes include replies, in which the order of a `HashMap` is arbitrary.
-    pub(crate) fn comparable_since(&self) -> Option<Index> {
-        let since = self.current_since.load(Acquire);
-        (since > 0).then_some(Index(since))
-    }
-
-    pub(crate) fn formats(&self) -> Formats {
-        if self.comparable_since().is_some() { Formats::All } else { Formats::First }
-    }
-
-    /// Publishes the replica's version, and whether all members run this protocol, as of `index`.
-    pub(crate) fn publish(&self, index: Index, version: u32, is_current: bool) {
-        let since = self.comparable_since().unwrap_or(index);
-        self.current_since.store(if is_current { since.0 } else { 0 }, Release);
+    pub(crate) fn set_version(&self, version: u32) {
         self.version.store(version, Release);
     }
 
@@ -204,11 +184,6 @@ impl Monitor {
     /// Waits until no failure of the replica awaits its verdict.
     pub(crate) async fn until_decided(&self) {
         self.until(|_| (!self.failures.are_undecided.get()).then_some(())).await;
-    }
-
-    /// Returns whether the cluster has passed the gate of decision 51.
-    pub(crate) fn confirms(&self) -> bool {
-        self.standing().count.is_some()
     }
 
     pub(crate) fn changed_at(&self) -> u64 {

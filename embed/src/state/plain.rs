@@ -10,10 +10,7 @@ use super::{
     adapter::{Adapter, Failure, Kind, Reading},
     replicate::Sealed,
 };
-use crate::{
-    error::{Error, Result},
-    format::Formats,
-};
+use crate::error::{Error, Result};
 
 /// **Advanced.** Marks the [`Node`](crate::Node) of a hand-written [`StateMachine`]. See
 /// [`Builder::start_machine`](crate::Builder::start_machine).
@@ -42,7 +39,7 @@ impl<M: StateMachine> Adapter<Plain<M>> for PlainAdapter {
         1
     }
 
-    fn encode(command: M::Command, _: Formats) -> Result<Bytes> {
+    fn encode(command: M::Command) -> Result<Bytes> {
         Ok(command.into())
     }
 

@@ -347,7 +347,7 @@ mod tests {
         }
     }
 
-    /// A node that still sees a member of the first release proposes such an entry.
+    /// Only old logs have such entries.
     #[test]
     fn a_timer_from_an_entry_without_a_stamp_starts_at_the_next_stamp() {
         let mut timeline = Timeline::NEW;

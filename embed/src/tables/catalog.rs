@@ -198,7 +198,7 @@ impl Summary {
 /// The types with which a table was last written.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Types {
-    /// `false` for a table that only release 0.1.2 has written.
+    /// `false` for a table that no command has written since its [`legacy`](crate::legacy) rows were counted.
     #[prost(bool, tag = "1")]
     pub(super) are_known: bool,
     /// One of the keys of such a table.
@@ -253,7 +253,7 @@ impl Types {
             return parts::check_fit(&self.key, &own.key);
         }
 
-        // Release 0.1.2 has recorded no types, so only one key can be checked.
+        // Without recorded types, only one key can be checked.
         if let Some(key) = &self.sample
             && parts::print(&own.key, key).is_none()
         {

@@ -1,7 +1,7 @@
 //! The tables in a snapshot or a backup.
 //!
 //! An export is [`HEADER`], and each key and row after its length as 4 little-endian bytes. An empty key and the state's
-//! hash, as 8 little-endian bytes, end it. After the gate, the last rows hold the types of the tables: the key is
+//! hash, as 8 little-endian bytes, end it. The last rows hold the types of the tables: the key is
 //! [`TYPES`] and the table's name, and the row's hash is 0.
 
 use std::io::{self, BufRead, Read as _, Write};
@@ -23,12 +23,12 @@ const HEADER: &[u8; 5] = b"QTBL\x01";
 /// No table's name starts with this byte.
 const TYPES: u8 = 0xfe;
 
-pub(super) fn export(view: &View, with_types: bool, out: &mut dyn Write) -> Result<(), StateError> {
+pub(super) fn export(view: &View, out: &mut dyn Write) -> Result<(), StateError> {
     out.write_all(HEADER)?;
     for_each_row(view, |key, row| write_row(key, row, out))?;
 
     for table in view.summary.to_stored() {
-        if with_types && table.types.are_known {
+        if table.types.are_known {
             let key = [&[TYPES], &table.name[..]].concat();
             let row = [&0_u64.to_le_bytes()[..], &table.types.encode_to_vec()].concat();
             write_row(&key, &row, out)?;

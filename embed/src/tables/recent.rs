@@ -45,7 +45,7 @@ impl Replaced {
 pub(super) struct Step {
     pub(super) command: Vec<u8>,
     pub(super) context: StepContext,
-    pub(super) is_past_gate: bool,
+    pub(super) is_legacy: bool,
     pub(super) replaced: Replaced,
 }
 
@@ -55,12 +55,12 @@ impl Step {
     }
 
     fn encode(self) -> Vec<u8> {
-        let Self { command, context, is_past_gate, replaced } = self;
+        let Self { command, context, is_legacy, replaced } = self;
 
         let to_stored =
             |(key, row): Change| StoredChange { key: key.to_vec(), row: row.map(|row| row.to_vec()) };
         let replaced = replaced.rows.into_iter().map(to_stored).collect();
-        StoredStep { command, context, is_past_gate, replaced }.encode_to_vec()
+        StoredStep { command, context, ignores_defaults: !is_legacy, replaced }.encode_to_vec()
     }
 }
 
@@ -71,7 +71,7 @@ struct StoredStep {
     #[prost(message, required, tag = "2")]
     context: StepContext,
     #[prost(bool, tag = "3")]
-    is_past_gate: bool,
+    ignores_defaults: bool,
     #[prost(message, repeated, tag = "4")]
     replaced: Vec<StoredChange>,
 }
@@ -165,7 +165,7 @@ fn apply_again<S: TableService>(tx: &mut Tx, step: &StoredStep) -> Result<(), St
     let mut cx = Context::<Tables<S>>::of_step(&step.context);
     let timers_before = cx.timeline.hash();
     tx.view.version = Some(cx.version());
-    tx.rules.is_past_gate = step.is_past_gate;
+    tx.rules.is_legacy = !step.ignores_defaults;
 
     let decoded =
         catch(|| codec::decode(&step.command)).map_err(|panic| incompatible(format!("it {panic}")))?;

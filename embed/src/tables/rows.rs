@@ -171,7 +171,7 @@ impl<S: TableService> Engine for Rows<S> {
             Ok(_) => self.recent.push(Step {
                 command: mem::take(&mut self.command),
                 context,
-                is_past_gate: self.tx.rules.is_past_gate,
+                is_legacy: self.tx.rules.is_legacy,
                 replaced: mem::take(&mut self.tx.replaced),
             }),
             Err(error) => {
@@ -272,14 +272,8 @@ impl<S: TableService> Engine for Rows<S> {
 
         let layers = self.tx.seal();
         let recent = self.recent.take();
-        let checkpoint = Checkpoint {
-            number: self.checkpoints,
-            layers,
-            summary: self.tx.summary.clone(),
-            recent,
-            data,
-            may_use_runs: self.tx.rules.is_past_gate,
-        };
+        let checkpoint =
+            Checkpoint { number: self.checkpoints, layers, summary: self.tx.summary.clone(), recent, data };
         Ok(Box::new(move || file.commit(checkpoint)))
     }
 
@@ -289,8 +283,7 @@ impl<S: TableService> Engine for Rows<S> {
 
     fn export(&self) -> Result<Export, StateError> {
         let view = self.tx.copy();
-        let with_types = self.tx.rules.is_past_gate;
-        Ok(Box::new(move |out| export::export(&view, with_types, out)))
+        Ok(Box::new(move |out| export::export(&view, out)))
     }
 
     fn import(&mut self, from: &mut dyn BufRead) -> Result<(), StateError> {
@@ -312,9 +305,9 @@ impl<S: TableService> Engine for Rows<S> {
 }
 
 impl<S: TableService> Managed for Rows<S> {
-    fn configure(&mut self, Settings { version, is_past_gate, is_out_of_space }: Settings) {
+    fn configure(&mut self, Settings { version, is_legacy, is_out_of_space }: Settings) {
         self.tx.view.version = Some(version);
-        self.tx.rules.is_past_gate = is_past_gate;
+        self.tx.rules.is_legacy = is_legacy;
         self.is_out_of_space = is_out_of_space;
     }
 

@@ -139,7 +139,7 @@ fn try_open(dir: &tempfile::TempDir) -> Result<Rows<Writes>, quorate_core::State
     dir.lock().unwrap();
 
     let mut rows = Rows::open(dir, 1 << 20)?;
-    rows.configure(Settings { version: 1, is_past_gate: true, is_out_of_space: false });
+    rows.configure(Settings { version: 1, is_legacy: false, is_out_of_space: false });
     Ok(rows)
 }
 
@@ -269,18 +269,16 @@ fn filled(dir: &tempfile::TempDir) -> Rows<Writes> {
 }
 
 #[tokio::test]
-async fn a_run_is_written_only_after_the_gate_and_not_for_keys_in_order() {
+async fn a_run_is_not_written_for_keys_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let mut rows = filled(&dir);
-    let mut runs_after = |is_past_gate, key| {
-        rows.configure(Settings { version: 1, is_past_gate, is_out_of_space: false });
+    let mut runs_after = |key| {
         rows.tx_for_test().insert(Table::<i16, ()>::new("log"), key, ());
         commit(&mut rows);
         runs(rows.view())
     };
 
-    assert_eq!([runs_after(false, 5), runs_after(false, 3)], [0, 0]);
-    assert_eq!([runs_after(true, 6), runs_after(true, 4)], [0, 1]);
+    assert_eq!([runs_after(5), runs_after(6), runs_after(4)], [0, 0, 1]);
 }
 
 #[tokio::test]
@@ -408,16 +406,23 @@ async fn the_file_reuses_its_pages() {
 #[tokio::test]
 async fn the_export_and_the_hash_are_stable() {
     let mut rows = open(&tempfile::tempdir().unwrap());
-    rows.configure(Settings { version: 1, is_past_gate: false, is_out_of_space: false });
     rows.tx_for_test().insert(ROWS, (1, -1), 7);
     OTHERS.into_iter().for_each(|table| rows.tx_for_test().insert(table, (0, 0), 0));
 
     let mut export = Vec::new();
     rows.export().unwrap()(&mut export).unwrap();
-    let expected = b"QTBL\x01\
+    let plain = b"QTBL\x01\
         \x04\0\0\0\0\0\0\x80\x0a\0\0\0\x97\x1d\xe5\x12GJt\r\x01\0\
         \x05\0\0\0r\0\0\x01\x7f\x0a\0\0\0\x9d\xf5\"e.Pe\xcd\x01\x07\
         \x07\0\0\0r\0\xff\0\0\0\x80\x0a\0\0\0\xe0\x0c\xed\xa61\xa8\xf7\xcc\x01\0\
         \0\0\0\0\x14 \xf5\x1e\xa7B\xd1\xa7";
-    assert_eq!(export, expected);
+
+    // The tables' types come between the rows and the hash, and may be missing from a stored export.
+    let (head, end) = plain.split_at(plain.len() - 12);
+    assert!(export.starts_with(head) && export.ends_with(end), "{export:?}");
+
+    let dir = tempfile::tempdir().unwrap();
+    let mut imported = open(&dir);
+    imported.import(&mut &plain[..]).unwrap();
+    assert_eq!(imported.view().get(ROWS, (1, -1)), Some(7));
 }

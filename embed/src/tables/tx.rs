@@ -66,8 +66,8 @@ pub struct Tx {
 /// What a command's results depend on, besides the rows and the version. All replicas have the same at each entry.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Rules {
-    /// No member can run release 0.1.2 any more.
-    pub(super) is_past_gate: bool,
+    /// Rows get their [`legacy`](crate::legacy) hashes.
+    pub(super) is_legacy: bool,
     /// A voter's disk is nearly full.
     pub(super) refuses_growth: bool,
     /// The command has an idempotency key, whose rows will follow its own.
@@ -166,7 +166,7 @@ impl Tx {
         write_command(value, &mut self.buffer).map_err(|error| unencodable(table, key, error))?;
 
         // The value is hashed and not its encoding, in which the order of a `HashMap` is arbitrary.
-        let hash = self.hasher.hash(value, &self.buffer, self.rules.is_past_gate);
+        let hash = self.hasher.hash(value, &self.buffer, !self.rules.is_legacy);
         Ok(row::new(key, hash, &self.buffer))
     }
 

@@ -8,12 +8,13 @@ use std::{
 
 use bytes::Bytes;
 use quorate::{App, CodecError, Machine, decode, encode};
+use quorate_core::sessions::Command;
 use quorate_core::{
     Entry, EntryKind, Index, LogId, Membership, NodeId, Sink, Source, StateError, StateMachine, Term,
 };
 use quorate_runtime_tokio::{
     MemoryStore, Node, ProposeError, StopReason,
-    sessions::{Client, Command, Limits, Sessions},
+    sessions::{Client, Limits, Sessions},
 };
 use serde::{
     Deserialize, Serialize,

@@ -213,7 +213,7 @@ fn a_backup_deletes_only_its_own_abandoned_files() {
     }
 
     Partial::create(&root.path().join("a")).unwrap();
-    assert_eq!(files.map(|file| file.exists()), [false, false, true, true, true]);
+    assert_eq!(files.map(|file| file.exists()), [true, false, true, true, true]);
 }
 
 #[tokio::test]

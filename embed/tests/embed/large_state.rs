@@ -75,7 +75,7 @@ async fn start<const IS_HASHED: bool>(
     });
     let cluster = cluster.await.unwrap();
 
-    // Past the gate, and any snapshot that it brings.
+    // The cluster has formed.
     sleep(Duration::from_secs(20)).await;
     let leader = cluster.leader().await;
     if leader != 0 {

@@ -12,17 +12,14 @@ mod ledger;
 
 use std::{cell::Cell, fs, path::PathBuf, process::Command, time::Duration};
 
-use quorate::{
-    App as _, Builder, Error, Node, Replicate, Stopped, members::Registry, service::TimerId, tables::Tables,
-    testing::Cluster,
-};
+use quorate::{App as _, Builder, Node, Replicate, service::TimerId, tables::Tables, testing::Cluster};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use tokio::time::{self, sleep};
 
 use crate::{
     diary::{self, Diary, Note},
-    support::{Site, within},
+    support::{Site, until, within},
 };
 use catalog::{Catalog, ITEMS, LIFETIME, ROUNDS};
 
@@ -108,47 +105,24 @@ impl quorate::App for Shaky {
 }
 
 #[tokio::test]
-async fn a_cluster_that_awaits_its_first_switch_compares_states_as_before() {
+async fn a_cluster_from_before_confirmed_states_confirms_them_without_a_switch() {
     let site = Site::new(3);
     fs::rename(Fixture::extract(V0_1_2, "log-stopped").path(), site.dir(0)).unwrap();
     let start = async |builder: Builder| {
         let shaky = Shaky { ledger: ledger::initial(), is_faulty: false.into() };
-        within(builder.switch_manually(true).start(shaky)).await
+        within(builder.switch_manually(true).start(shaky)).await.unwrap()
     };
-    let first = start(site.builder(0)).await.unwrap();
-    let _second = start(site.builder(1)).await.unwrap();
-    let third = start(site.builder(2)).await.unwrap();
-    assert!(matches!(first.keep_state(first.id()).await, Err(Error::Refused(_))));
+    let first = start(site.builder(0)).await;
+    let _second = start(site.builder(1)).await;
+    let third = start(site.builder(2)).await;
 
-    // A node that is outvoted stops.
-    let corrupt = async |node: &Node<Shaky>| {
-        node.read(|shaky| shaky.is_faulty.set(true)).await.unwrap();
-        node.propose(ledger::Command::Close).await.unwrap();
-        node.read(|_| ()).await.unwrap();
-    };
-    corrupt(&third).await;
-    assert!(matches!(within(third.stopped()).await, Stopped::Diverged { .. }));
-    third.shutdown().await;
+    third.read(|shaky| shaky.is_faulty.set(true)).await.unwrap();
+    third.propose(ledger::Command::Close).await.unwrap();
 
-    // One that has recorded its wrong hash needs the step that the error names. A comparison may have come first.
-    let third = loop {
-        let third = start(site.builder(2)).await.unwrap();
-        corrupt(&third).await;
-        third.shutdown().await;
-
-        match start(site.builder(2)).await {
-            Ok(healed) => healed.shutdown().await,
-            Err(error) => {
-                assert!(error.to_string().contains("adopt_confirmed_state"), "{error}");
-                break start(site.builder(2).adopt_confirmed_state(true)).await.unwrap();
-            }
-        }
-    };
+    // The repair replaces the whole state.
+    until(async || third.read(|shaky| shaky.is_faulty.get()).await.is_ok_and(|is_faulty| !is_faulty)).await;
     let ledger = async |node: &Node<Shaky>| node.read(|shaky| shaky.ledger.clone()).await.unwrap();
     assert_eq!(ledger(&third).await, ledger(&first).await);
-
-    assert_eq!(first.switch_version().await.unwrap(), 1);
-    first.keep_state(first.id()).await.unwrap();
 }
 
 /// The ledger's second version, whose migration fails unless `IS_SOUND`.
@@ -171,18 +145,20 @@ impl<const IS_SOUND: bool> quorate::App for NextLedger<IS_SOUND> {
 }
 
 #[tokio::test]
-async fn a_new_version_on_a_new_release_of_the_crate_keeps_the_ways_back() {
-    const PROTOCOL_OF_0_1_2: u32 = 3;
+async fn a_new_version_on_a_new_release_of_the_crate_switches_only_if_its_migration_works() {
     let fixture = Fixture::extract(V0_1_2, "snapshot-stopped");
 
     let node = within(fixture.builder().start(NextLedger::<false>(ledger::initial()))).await.unwrap();
-    node.raft().read(|replica| replica.check_joiner(PROTOCOL_OF_0_1_2)).await.unwrap().unwrap();
+    assert_eq!(node.version(), 1);
     node.shutdown().await;
 
     let node = within(fixture.builder().start(NextLedger::<true>(ledger::initial()))).await.unwrap();
     assert_eq!(node.version(), 2);
-    let backup = fs::read(fixture.path().join("before-upgrade-to-version-2.backup")).unwrap();
-    assert!(backup.windows(5).any(|head| head == b"QREP\x02"), "0.1.2 cannot read its format");
+    node.shutdown().await;
+
+    let root = tempfile::tempdir().unwrap();
+    let restoring = quorate::builder(root.path()).restore(fixture.path().join("before-version-2.backup"));
+    assert_eq!(within(restoring.start(ledger::initial())).await.unwrap().version(), 1);
 }
 
 /// Runs `check` on a new runtime. After virtual time, a runtime's clock stays ahead of that of a real node's threads.

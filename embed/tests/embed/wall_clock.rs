@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use quorate::{Error, Node, ProblemKind, members::Registry as _, testing::Cluster};
+use quorate::{Error, Node, ProblemKind, testing::Cluster};
 use tokio::time::{Instant, sleep};
 
 use crate::diary::{Command, Diary, later, note, notes, numbers};
@@ -132,27 +132,9 @@ async fn skew_is_reported_and_a_reset_survives_replay_and_snapshots() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reset_is_refused_while_a_member_may_run_an_older_release() {
+async fn a_reset_does_not_wait_for_a_member_that_has_never_started() {
     let cluster = Cluster::start(Diary::default).await.unwrap();
     let node = cluster.node(0);
-    let unstarted = node.add_learner("absent.invalid:1").await.unwrap();
-    assert!(matches!(node.reset_clock().await, Err(Error::Refused(why)) if why.contains("0.1.3")));
-
-    node.remove_member(unstarted).await.unwrap();
+    node.add_learner("absent.invalid:1").await.unwrap();
     node.reset_clock().await.unwrap();
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_cluster_that_has_used_the_new_formats_keeps_release_0_1_2_from_joining() {
-    const PROTOCOL_OF_0_1_2: u32 = 3;
-    let admits_it = async |node: &Node<Diary>| {
-        node.raft().read(|replica| replica.check_joiner(PROTOCOL_OF_0_1_2)).await.unwrap().is_ok()
-    };
-    let mut cluster = Cluster::start(Diary::default).await.unwrap();
-    note(cluster.node(0), 1).await;
-    assert!(!admits_it(cluster.node(1)).await);
-
-    cluster.node(1).raft().snapshot().await.unwrap();
-    cluster.restart([1]).await.unwrap();
-    assert!(!admits_it(cluster.node(1)).await);
 }

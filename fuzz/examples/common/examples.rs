@@ -14,12 +14,12 @@ use quorate_coord::{
         },
     },
 };
+use quorate_core::sessions::{self, SessionId};
 use quorate_core::{
     Body, Frozen as _, Incarnation, Index, LogId, Membership, MembershipParts, Message as RaftMessage,
     NodeId, RequestId, Run, Snapshot, Term, wire,
 };
 use quorate_fuzz::service::{Value, replay, snapshot_of};
-use quorate_runtime_tokio::sessions::{self, SessionId};
 
 pub(crate) mod etcd;
 mod protocols;
@@ -134,8 +134,8 @@ fn frames() -> Vec<Vec<u8>> {
     let body = |body| wire::encode(&RaftMessage { term: Term(5), body }).into_bytes();
     let heartbeat = body(Body::Heartbeat { commit: Index(8), round: 77, quiesce: false });
     let stream = |kind: u8, bodies: &[&[u8]]| {
-        let mut bytes = vec![2, 7];
-        bytes.extend(*b"qrte\x03");
+        let mut bytes = vec![7];
+        bytes.extend(*b"qrte\x06");
         bytes.push(kind);
         for body in bodies {
             bytes.extend((body.len() as u32 + 8).to_le_bytes());

@@ -99,10 +99,7 @@ pub(crate) fn accepted() -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        telemetry::trace::TraceContext,
-        transport::forward::{ReplyFormat, encode_request},
-    };
+    use crate::{telemetry::trace::TraceContext, transport::forward::encode_request};
 
     #[test]
     fn reports_round_trip_and_malformed_ones_are_rejected() {
@@ -128,15 +125,7 @@ mod tests {
         assert_eq!(Report::decode(&[2, 2]), Err(ReportError::Foreign));
         // Nor is a proposal taken for one, whatever is in it: it would be answered as done, and never be.
         for trace in [None, Some(TraceContext::random())] {
-            assert!(
-                !Report::is_report(&encode_request(
-                    None,
-                    &[Kind::Report as u8; 2],
-                    trace,
-                    ReplyFormat::Indexed
-                )),
-                "{trace:?}"
-            );
+            assert!(!Report::is_report(&encode_request(None, &[Kind::Report as u8; 2], trace)), "{trace:?}");
         }
     }
 }

@@ -167,14 +167,19 @@ impl Dispatcher {
         Self(Arc::downgrade(host))
     }
 
+    /// Returns the host, if it runs and may use what the transport delivers.
+    fn receiver(&self) -> Option<Arc<Shared>> {
+        self.0.upgrade().filter(|host| host.verifier.has_admitted_a_peer())
+    }
+
     fn handle(&self, group: GroupId) -> Option<Arc<dyn GroupHandle>> {
-        self.0.upgrade()?.groups.read().handle(group)
+        self.receiver()?.groups.read().handle(group)
     }
 }
 
 impl Inbound for Dispatcher {
     fn receive(&self, group: GroupId, from: NodeId, message: Message) {
-        let Some(host) = self.0.upgrade() else { return };
+        let Some(host) = self.receiver() else { return };
         match host.groups.route_from(from, group) {
             Some(handle) => handle.receive(from, message),
             None => {
@@ -219,7 +224,7 @@ impl Inbound for Dispatcher {
         request: Bytes,
     ) -> BoxFuture<Result<Bytes, ForwardError>> {
         // A peer's run position is meant for the host, whichever group the request names.
-        let record = self.0.upgrade().and_then(|host| host.verifier.receive_position(from, &request));
+        let record = self.receiver().and_then(|host| host.verifier.receive_position(from, &request));
         if let Some(record) = record {
             return Box::pin(async move {
                 record.await;
@@ -237,7 +242,7 @@ impl Inbound for Dispatcher {
     }
 
     fn handshake(&self) -> Option<Arc<dyn Handshake>> {
-        self.0.upgrade()?.verifier.handshake()
+        Some(Arc::new(self.0.upgrade()?.verifier.clone()))
     }
 
     fn opened(&self, group: GroupId, from: NodeId, stream: BoxStream) {

@@ -5,7 +5,7 @@ use std::{
     error::Error,
     hash::{BuildHasher as _, RandomState},
     sync::{
-        Arc, Mutex, OnceLock, Weak,
+        Arc, Mutex, Once, OnceLock, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, SystemTime},
@@ -17,7 +17,7 @@ use quorate_core::{
     driver::{History, Position, StateMismatch, internal::CHECKPOINT_DELAY},
 };
 use tokio::{sync::oneshot, time::sleep};
-use tracing::{debug, warn};
+use tracing::{debug, error, warn};
 
 use super::{Job, lock};
 use crate::{
@@ -53,7 +53,7 @@ impl Update {
     /// Calls `save` if the history changes. It stores new metadata, and returns whether that succeeded.
     pub(crate) fn run(self, save: &mut dyn FnMut(&[u8]) -> bool) {
         let Self { verifier, changes } = self;
-        let Some(durable) = &verifier.0.history else { return };
+        let durable = &verifier.0.history;
         let apply_all = |history: &mut History| {
             let mut answers = Vec::new();
             for change in changes {
@@ -61,7 +61,7 @@ impl Update {
             }
             answers
         };
-        let Some(Preview { result: answers, changed }) = verifier.preview(apply_all) else { return };
+        let Preview { result: answers, changed } = verifier.preview(apply_all);
 
         // Nobody sees a change before it is durable, so that a crash never looks like lost state (decision 34).
         if let Some(changed) = changed {
@@ -102,8 +102,12 @@ struct Inner {
     id: NodeId,
     run: u64,
     host: OnceLock<Weak<host::Shared>>,
-    /// What is durable. `None` if the store keeps no metadata.
-    history: Option<Mutex<History>>,
+    /// What is durable.
+    history: Mutex<History>,
+    /// Whether the transport has run a handshake that admitted a peer.
+    has_admitted: AtomicBool,
+    /// Logs once that it has not.
+    no_handshake: Once,
     fenced: OnceLock<StateMismatch>,
     /// The group that the store's own origin belongs to. Only its commits confirm the origin.
     origin_group: Option<GroupId>,
@@ -125,7 +129,9 @@ impl Verifier {
             // The standard library seeds `RandomState` from the operating system.
             run: run.unwrap_or_else(|| RandomState::new().hash_one(SystemTime::now())),
             host: OnceLock::new(),
-            history: history.map(Mutex::new),
+            history: Mutex::new(history),
+            has_admitted: AtomicBool::new(false),
+            no_handshake: Once::new(),
             fenced: OnceLock::new(),
             origin_group: store.origin().map(|(group, _)| group),
             confirmed: AtomicBool::new(false),
@@ -142,8 +148,16 @@ impl Verifier {
         self.0.host.get_or_init(|| Arc::downgrade(host));
     }
 
-    pub(crate) fn handshake(&self) -> Option<Arc<dyn Handshake>> {
-        self.0.history.as_ref().map(|_| Arc::new(self.clone()) as Arc<dyn Handshake>)
+    /// Returns whether what the transport delivers may be used. One that skips the handshake would let a node vote that
+    /// has lost its state.
+    pub(crate) fn has_admitted_a_peer(&self) -> bool {
+        let has_admitted = self.0.has_admitted.load(Relaxed);
+        if !has_admitted {
+            self.0.no_handshake.call_once(|| {
+                error!(node = %self.0.id, "ignoring all peers: the transport must run `Inbound::handshake` on each connection");
+            });
+        }
+        has_admitted
     }
 
     pub(crate) fn fenced(&self) -> Option<StateMismatch> {
@@ -200,9 +214,7 @@ impl Verifier {
     /// Advances the position within this run and, once that is durable, sends it to the peers. They can then detect a
     /// copy of the store that was made earlier in the same run (decision 34).
     async fn advance_position(&self) {
-        let Some(history) = &self.0.history else { return };
-        // Only peers that completed a handshake understand the request.
-        let peers = lock(history).peers();
+        let peers = lock(&self.0.history).peers();
         if peers.is_empty() {
             return;
         }
@@ -254,7 +266,7 @@ impl Verifier {
     ) -> Result<T, BoxError> {
         const CLOSED: &str = "the store is closed or has failed";
 
-        if let Preview { result, changed: None } = self.preview(&change).ok_or(CLOSED)? {
+        if let Preview { result, changed: None } = self.preview(&change) {
             return Ok(result);
         }
 
@@ -278,9 +290,9 @@ impl Verifier {
         queues.writes.send(Job::Metadata(update, urgency)).ok()
     }
 
-    /// Applies `change` to a copy of the history. Returns `None` if the store keeps no metadata.
-    fn preview<T>(&self, change: impl FnOnce(&mut History) -> T) -> Option<Preview<T>> {
-        let mut durable = lock(self.0.history.as_ref()?);
+    /// Applies `change` to a copy of the history.
+    fn preview<T>(&self, change: impl FnOnce(&mut History) -> T) -> Preview<T> {
+        let mut durable = lock(&self.0.history);
         // This flag needs no write of its own.
         if self.0.confirmed.load(Relaxed) {
             durable.confirm();
@@ -291,7 +303,7 @@ impl Verifier {
         let result = change(&mut copy);
 
         let changed = (copy != *durable).then_some(copy);
-        Some(Preview { result, changed })
+        Preview { result, changed }
     }
 
     /// Logs the verdict on a peer, and counts a refusal unless it repeats the last one.
@@ -336,7 +348,10 @@ impl Handshake for Verifier {
             let theirs = History::from_bytes(&greeting)?;
             let verdict = this.update(move |history| history.admit(own_id, peer, &theirs)).await?;
             this.report(peer, verdict);
-            Ok(verdict?)
+            verdict?;
+
+            this.0.has_admitted.store(true, Relaxed);
+            Ok(())
         })
     }
 }

@@ -2,9 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use quorate_core::{Index, Term};
-
-use crate::transport::forward::ReplyFormat;
+use quorate_core::Index;
 
 /// Relaxed ordering is enough: a reader that knows of a reply has synchronized with the task that returned it.
 #[derive(Debug, Default)]
@@ -13,8 +11,6 @@ pub(crate) struct Acknowledged {
     local: AtomicU64,
     /// The highest index of a forwarded proposal, which this node may have yet to apply.
     forwarded: AtomicU64,
-    /// The term after the last one whose leader refused to report indexes.
-    indexed_from: AtomicU64,
 }
 
 impl Acknowledged {
@@ -32,15 +28,5 @@ impl Acknowledged {
 
     pub(super) fn last_forwarded(&self) -> Index {
         Index(self.forwarded.load(Relaxed))
-    }
-
-    /// Returns the format to request from the leader of `term`.
-    pub(super) fn reply_format(&self, term: Term) -> ReplyFormat {
-        if term.0 >= self.indexed_from.load(Relaxed) { ReplyFormat::Indexed } else { ReplyFormat::Plain }
-    }
-
-    /// Stops asking for indexes in `term`. Upgrading the leader ends its term.
-    pub(super) fn use_plain_replies(&self, term: Term) {
-        self.indexed_from.fetch_max(term.0.saturating_add(1), Relaxed);
     }
 }

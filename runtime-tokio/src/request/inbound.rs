@@ -18,7 +18,7 @@ use crate::{
     },
     transport::{
         BoxFuture, BoxStream, ForwardError,
-        forward::{self, DecodeError, Kind, ReplyFormat, Ticket},
+        forward::{self, DecodeError, Kind, Ticket},
     },
     types::{
         error::{Refusal, StopReason},
@@ -76,9 +76,7 @@ impl GroupHandle for Shared {
             }
 
             // Every other request is a proposal.
-            let ForwardedProposal { ticket, command, trace, format } = match ForwardedProposal::decode(
-                request,
-            ) {
+            let ForwardedProposal { ticket, command, trace } = match ForwardedProposal::decode(request) {
                 Ok(proposal) => proposal,
                 Err(error) => {
                     warn!(node = %self.id(), group = %self.group, %from, %error, "forwarded request refused");
@@ -99,7 +97,7 @@ impl GroupHandle for Shared {
                 self.until_answered(outcome, deadline).await
             };
             match answer.instrument(span).await {
-                Ok((index, reply)) => Ok(forward::encode_applied(index, &Bytes::from(reply), format)),
+                Ok((index, reply)) => Ok(forward::encode_applied(index, &Bytes::from(reply))),
                 Err(refusal) => Ok(forward::encode_answer(Err(refusal))),
             }
         })
@@ -181,13 +179,12 @@ struct ForwardedProposal {
     ticket: Option<Ticket>,
     command: Bytes,
     trace: Option<TraceContext>,
-    format: ReplyFormat,
 }
 
 impl ForwardedProposal {
     fn decode(mut request: Bytes) -> Result<Self, DecodeError> {
         let ticket = forward::take_ticket(&mut request)?;
-        let (command, trace, format) = forward::decode_request(request)?;
-        Ok(Self { ticket, command, trace, format })
+        let (command, trace) = forward::decode_request(request)?;
+        Ok(Self { ticket, command, trace })
     }
 }

@@ -25,10 +25,10 @@ use crate::{
     telemetry::{metrics::Failure, trace::Request},
     transport::{
         ForwardError,
-        forward::{self, DecodeError, ReplyFormat, Ticket},
+        forward::{self, DecodeError, Ticket},
     },
     types::{
-        error::{ProposeError, ReadError, Refusal},
+        error::{ProposeError, Refusal},
         reply::AnyReply,
         status::count,
     },
@@ -217,38 +217,23 @@ impl Shared {
     ) -> Pin<Box<dyn Future<Output = Result<Forwarded, Failed>> + Send + 'a>> {
         Box::pin(async move {
             let term = self.leadership.get().term;
-            if let Some(tickets) = self.tickets_for(term, command) {
-                match self.forward_with_ticket(tickets, request, leader, command, deadline).await {
-                    // Releases up to 0.1.2 refuse the request in this way. Any other cause refuses the retry too.
-                    Err(Failed::Refused(Refusal::Other(_))) => self.acknowledged.use_plain_replies(term),
-                    result => return result,
-                }
+            let has_room = |tickets: &&Tickets| self.inbox.limits().fits(command.len() + tickets.overhead());
+            if let Some(tickets) = self.tickets.get().filter(has_room) {
+                return self.forward_with_ticket(tickets, request, leader, command, deadline).await;
             }
 
             // A caller that can repeat the command need not wait for a leader that was replaced (decision 55).
             let caller_resends = retry == Retry::Never && self.callers_resend.load(Relaxed);
             tokio::select! {
                 biased;
-                reply = self.forward_in_newest_format(request, leader, command, deadline) => reply.map(Forwarded::Reply),
+                reply = self.exchange(request, leader, None, command, deadline) => {
+                    self.record_index(leader, reply?).map(Forwarded::Reply)
+                }
                 () = self.until_replaced(term), if caller_resends => {
                     Err(Refusal::Unknown(format!("node {leader} was replaced before it responded")).into())
                 }
             }
         })
-    }
-
-    /// Returns this node's tickets, if `command` can be sent to the leader of `term` with one.
-    fn tickets_for(&self, term: Term, command: &Bytes) -> Option<&Tickets> {
-        let tickets = self.tickets.get()?;
-
-        // Releases up to 0.1.2 know neither indexed replies nor tickets.
-        let is_older_release = self.acknowledged.reply_format(term) != ReplyFormat::Indexed;
-        if is_older_release {
-            return None;
-        }
-
-        let fits = self.inbox.limits().fits(command.len() + tickets.overhead());
-        fits.then_some(tickets)
     }
 
     /// Sends the command until the leader answers, or this node's log shows what has become of it.
@@ -264,8 +249,7 @@ impl Shared {
         let ticket = held.ticket;
 
         let sending = async {
-            let send =
-                || self.exchange(request, leader, Some(ticket), &command, ReplyFormat::Indexed, deadline);
+            let send = || self.exchange(request, leader, Some(ticket), &command, deadline);
 
             let why = match send().await {
                 Err(Failed::Refused(Refusal::Unknown(why))) => why,
@@ -324,48 +308,6 @@ impl Shared {
         }
     }
 
-    /// Forwards without a ticket. Asks for the entry's index, unless the leader refuses that (decision 47).
-    async fn forward_in_newest_format(
-        &self,
-        request: &Request,
-        leader: NodeId,
-        command: &[u8],
-        deadline: Instant,
-    ) -> Result<Bytes, Failed> {
-        let term = self.leadership.get().term;
-        if self.acknowledged.reply_format(term) == ReplyFormat::Indexed {
-            match self.exchange(request, leader, None, command, ReplyFormat::Indexed, deadline).await {
-                Ok(reply) => return self.record_index(leader, reply),
-                // Releases up to 0.1.2 refuse the request in this way. Any other cause refuses the retry too.
-                Err(Failed::Refused(Refusal::Other(_))) => self.acknowledged.use_plain_replies(term),
-                Err(failed) => return Err(failed),
-            }
-        }
-
-        // Boxed because it is rare, and its future is large.
-        Box::pin(self.forward_to_older_release(request, leader, command, deadline)).await
-    }
-
-    /// Forwards to a leader that reports no index. Local readers then cannot know what to wait for, so the proposer
-    /// waits until this node has caught up.
-    async fn forward_to_older_release(
-        &self,
-        request: &Request,
-        leader: NodeId,
-        command: &[u8],
-        deadline: Instant,
-    ) -> Result<Bytes, Failed> {
-        let reply = self.exchange(request, leader, None, command, ReplyFormat::Plain, deadline).await?;
-
-        match timeout_at(deadline, self.catch_up()).await {
-            Ok(Ok(index)) => self.acknowledged.record_local(index),
-            // A node that is stopping serves no more reads.
-            Ok(Err(ReadError::Stopped(_))) => {}
-            Ok(Err(_)) | Err(_) => return Err(self.not_applied_in_time().into()),
-        }
-        Ok(reply)
-    }
-
     /// Sends one request to the leader, and waits for the response.
     async fn exchange(
         &self,
@@ -373,7 +315,6 @@ impl Shared {
         leader: NodeId,
         ticket: Option<Ticket>,
         command: &[u8],
-        format: ReplyFormat,
         deadline: Instant,
     ) -> Result<Bytes, Failed> {
         if let Some(stopped) = self.inbox.closed() {
@@ -384,7 +325,7 @@ impl Shared {
         };
 
         let (span, trace) = request.forward(leader);
-        let request = forward::encode_request(ticket, command, trace, format);
+        let request = forward::encode_request(ticket, command, trace);
         let bytes = request.len();
         let bound = transport.longest_request();
         if bytes > bound {

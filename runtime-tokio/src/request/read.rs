@@ -110,24 +110,6 @@ impl Shared {
         (index.0 > self.applied.load(Relaxed)).then_some(index)
     }
 
-    /// Waits until this node has applied everything that was committed before the call, and returns its position.
-    pub(super) async fn catch_up(&self) -> Result<Index, ReadError> {
-        let mut attempts = Attempts::new(self.request_timeout);
-        loop {
-            let position = |_: &AnyMachine, at: &Snapshot| at.last.index;
-            let result = self.read(position, Consistency::Linearizable, None, true).await;
-
-            let is_overloaded = matches!(result, Err(ReadError::Overloaded { .. }));
-            if !is_overloaded {
-                return result;
-            }
-            let has_time = attempts.backoff(false, &self.leader_changed).await;
-            if !has_time {
-                return result;
-            }
-        }
-    }
-
     /// Runs a stale read for the node itself. It does not count against `max_pending`, and waits for `factor`
     /// times the request timeout.
     pub(crate) async fn read_internal<F, R>(&self, factor: u32, read: F) -> Result<R, ReadError>

@@ -28,8 +28,7 @@ pub enum Resend {
     Never,
     /// `try_propose` reports an unknown outcome as soon as there is a new leader, because its caller can repeat the command.
     ByCaller,
-    /// It sends the command again. Every release of the state machine must ignore this prefix and 16 more bytes at the end
-    /// of a command.
+    /// It sends the command again. The last field of a command must be an optional ticket: this prefix and 16 bytes.
     WithTicket(&'static [u8]),
 }
 

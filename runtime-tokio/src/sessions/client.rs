@@ -15,8 +15,8 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
-use super::{Command, Reply, SessionId, Sessions};
 use crate::{api::Node, host::lock, types::error::ProposeError};
+use quorate_core::sessions::{Command, Reply, SessionId, Sessions};
 
 /// Submits a [`Client`]'s proposals: either a local node, or a connection to a remote one.
 pub trait Propose: Send + Sync {

@@ -41,6 +41,4 @@ mod client;
 mod tests;
 
 pub use client::{Client, Failure, Propose, SessionError};
-pub use quorate_core::sessions::{
-    Command, Limits, LimitsError, Reply, SessionId, Sessions, SessionsError, SnapshotError, WireError,
-};
+pub use quorate_core::sessions::{Limits, Sessions};

@@ -10,7 +10,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{Entry, EntryKind, Index, LogId, StateMachine, Term};
+use quorate_core::{
+    Entry, EntryKind, Index, LogId, StateMachine, Term,
+    sessions::{Command, Reply},
+};
 
 use super::*;
 

@@ -4,21 +4,18 @@
 //! | request | response |
 //! | --- | --- |
 //! | `1`, `1` (propose), the command | `1`, then one of: |
-//! | `1`, `2` (traced propose), the [`TraceContext`] in 25 bytes, the command | `0` (done), the reply |
-//! | `1`, `6` or `7`: like kind `1` or `2`, and asks for the index | `1` (not the leader), the leader's id in 8 bytes, 0 if unknown |
+//! | `1`, `2` (traced propose), the [`TraceContext`] in 25 bytes, the command | `0` (done), the entry's index in 8 bytes, the reply |
+//! | | `1` (not the leader), the leader's id in 8 bytes, 0 if unknown |
 //! | | `2` (overloaded), text |
 //! | | `3` (too big), size and limit in 8 bytes each |
 //! | | `4` (refused), text |
 //! | | `5` (unknown), text |
 //!
-//! For request kinds `6` and `7`, the reply is preceded by the index of its log entry in 8 bytes. Releases up to 0.1.2
-//! refuse these kinds.
-//!
 //! Request kind `3` is a report of state hashes; see `divergence`. Kind `4` is a position in the sender's
-//! run history; see [`History`](quorate_core::driver::History). Kind `8` is a report of how well the sender could lead, as
-//! `quorate.v1.Report`. Both have an empty response. With kind `5`, releases up to 0.1.2 claim leadership, which is refused.
+//! run history; see [`History`](quorate_core::driver::History). Kind `5` is a report of how well the sender could lead, as
+//! `quorate.v1.Report`. Both have an empty response.
 //!
-//! Kind `9` is followed by a [`Ticket`] and a whole request of kind `6` or `7`. The ticket is its issuer, its number, the
+//! Kind `6` is followed by a [`Ticket`] and a whole request of kind `1` or `2`. The ticket is its issuer, its number, the
 //! oldest number and the term, in 8 bytes each.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -40,40 +37,17 @@ pub(crate) enum Kind {
     Report = 3,
     /// A position in the sender's run history. The host handles it, whatever group it names.
     Checkpoint = 4,
-    // Releases up to 0.1.2 claim leadership with 5.
-    /// A proposal whose sender wants the entry's index with the reply.
-    ProposeIndexed = 6,
-    /// The same, with a trace context.
-    ProposeIndexedTraced = 7,
     /// How well the sender could lead.
-    Fitness = 8,
+    Fitness = 5,
     /// A proposal that must be appended at most once.
-    Ticketed = 9,
+    Ticketed = 6,
 }
 
 impl Kind {
-    const fn of_proposal(is_traced: bool, format: ReplyFormat) -> Self {
-        match format {
-            ReplyFormat::Plain if is_traced => Self::ProposeTraced,
-            ReplyFormat::Plain => Self::Propose,
-            ReplyFormat::Indexed if is_traced => Self::ProposeIndexedTraced,
-            ReplyFormat::Indexed => Self::ProposeIndexed,
-        }
-    }
-
     /// Returns the header of a request of this kind.
     pub(crate) const fn head(self) -> [u8; 2] {
         [VERSION, self as u8]
     }
-}
-
-/// What the response to an applied proposal holds.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ReplyFormat {
-    /// The state machine's reply.
-    Plain,
-    /// The entry's index and the reply.
-    Indexed,
 }
 
 /// The [ticket](crate::request::tickets) information that is sent to the leader with a command.
@@ -108,12 +82,7 @@ pub(crate) enum DecodeError {
 }
 
 /// Encodes a command, its trace context and its ticket as a request.
-pub(crate) fn encode_request(
-    ticket: Option<Ticket>,
-    command: &[u8],
-    trace: Option<TraceContext>,
-    format: ReplyFormat,
-) -> Bytes {
+pub(crate) fn encode_request(ticket: Option<Ticket>, command: &[u8], trace: Option<TraceContext>) -> Bytes {
     let mut request = BytesMut::with_capacity(TICKET_BYTES + 2 + TraceContext::BYTES + command.len());
     if let Some(Ticket { issuer, number, oldest, term }) = ticket {
         request.put_slice(&Kind::Ticketed.head());
@@ -123,7 +92,8 @@ pub(crate) fn encode_request(
         request.put_u64_le(term.0);
     }
 
-    request.put_slice(&Kind::of_proposal(trace.is_some(), format).head());
+    let kind = if trace.is_some() { Kind::ProposeTraced } else { Kind::Propose };
+    request.put_slice(&kind.head());
     if let Some(trace) = trace {
         request.put_slice(&trace.to_bytes());
     }
@@ -145,40 +115,32 @@ pub(crate) fn take_ticket(request: &mut Bytes) -> Result<Option<Ticket>, DecodeE
     Ok(Some(Ticket { issuer, number, oldest, term }))
 }
 
-/// Decodes a request without a ticket into its command, trace context and reply format.
-pub(crate) fn decode_request(
-    mut request: Bytes,
-) -> Result<(Bytes, Option<TraceContext>, ReplyFormat), DecodeError> {
+/// Decodes a request without a ticket into its command and trace context.
+pub(crate) fn decode_request(mut request: Bytes) -> Result<(Bytes, Option<TraceContext>), DecodeError> {
     let kind = take_head(&mut request)?;
-
-    for format in [ReplyFormat::Indexed, ReplyFormat::Plain] {
-        if kind == Kind::of_proposal(false, format) as u8 {
-            return Ok((request, None, format));
-        }
-        if kind == Kind::of_proposal(true, format) as u8 {
-            let trace = request.first_chunk().ok_or(DecodeError::Short)?;
-            let trace = TraceContext::from_bytes(trace).ok_or(DecodeError::Trace)?;
-            let command = request.split_off(TraceContext::BYTES);
-            return Ok((command, Some(trace), format));
-        }
+    if kind == Kind::Propose as u8 {
+        return Ok((request, None));
+    }
+    if kind != Kind::ProposeTraced as u8 {
+        // The other kinds are dispatched before this point.
+        return Err(DecodeError::Kind(kind, "1 to 6"));
     }
 
-    // The other kinds are dispatched before this point.
-    Err(DecodeError::Kind(kind, "1 to 9"))
+    let trace = request.first_chunk().ok_or(DecodeError::Short)?;
+    let trace = TraceContext::from_bytes(trace).ok_or(DecodeError::Trace)?;
+    Ok((request.split_off(TraceContext::BYTES), Some(trace)))
 }
 
 /// Encodes the response to a proposal that was applied at `index`.
-pub(crate) fn encode_applied(index: Index, reply: &[u8], format: ReplyFormat) -> Bytes {
+pub(crate) fn encode_applied(index: Index, reply: &[u8]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(2 + 8 + reply.len());
     bytes.put_slice(&[VERSION, 0]);
-    if format == ReplyFormat::Indexed {
-        bytes.put_u64_le(index.0);
-    }
+    bytes.put_u64_le(index.0);
     bytes.put_slice(reply);
     bytes.freeze()
 }
 
-/// Removes the index from a reply in the format [`ReplyFormat::Indexed`].
+/// Removes the index from the reply to a proposal.
 pub(crate) fn take_index(reply: &mut Bytes) -> Result<Index, DecodeError> {
     take_u64(reply).map(Index)
 }
@@ -272,11 +234,9 @@ mod tests {
     #[test]
     fn round_trips() {
         for trace in [None, Some(TraceContext::random())] {
-            for format in [ReplyFormat::Plain, ReplyFormat::Indexed] {
-                for command in [Bytes::from_static(b"abc"), Bytes::new()] {
-                    let request = encode_request(None, &command, trace, format);
-                    assert_eq!(decode_request(request), Ok((command, trace, format)));
-                }
+            for command in [Bytes::from_static(b"abc"), Bytes::new()] {
+                let request = encode_request(None, &command, trace);
+                assert_eq!(decode_request(request), Ok((command, trace)));
             }
         }
         for answer in [
@@ -299,10 +259,8 @@ mod tests {
 
     #[test]
     fn the_encoding_is_stable() {
-        assert_eq!(encode_request(None, b"abc", None, ReplyFormat::Plain), "\x01\x01abc");
-        assert_eq!(encode_request(None, b"abc", None, ReplyFormat::Indexed), "\x01\x06abc");
-        assert_eq!(encode_applied(Index(9), b"ok", ReplyFormat::Plain), "\x01\0ok");
-        assert_eq!(encode_applied(Index(9), b"ok", ReplyFormat::Indexed), "\x01\0\x09\0\0\0\0\0\0\0ok");
+        assert_eq!(encode_request(None, b"abc", None), "\x01\x01abc");
+        assert_eq!(encode_applied(Index(9), b"ok"), "\x01\0\x09\0\0\0\0\0\0\0ok");
     }
 
     #[test]
@@ -310,7 +268,7 @@ mod tests {
         assert_eq!(decode_request(Bytes::new()), Err(DecodeError::Short));
         assert_eq!(decode_request(Bytes::from_static(&[2, 1])), Err(DecodeError::Version(2)));
         assert!(matches!(decode_request(Bytes::from_static(&[1, 9])), Err(DecodeError::Kind(9, _))));
-        let traced = encode_request(None, b"", Some(TraceContext::random()), ReplyFormat::Indexed);
+        let traced = encode_request(None, b"", Some(TraceContext::random()));
         for len in 0..traced.len() {
             assert_eq!(decode_request(traced.slice(..len)), Err(DecodeError::Short), "{len} bytes");
         }

@@ -29,8 +29,6 @@ pub struct MemoryNetwork {
 #[derive(Default)]
 struct Inner {
     nodes: BTreeMap<NodeId, Arc<dyn Inbound>>,
-    /// The nodes that have a handshake.
-    verifying: BTreeSet<NodeId>,
     /// Cut links, as (from, to).
     cut: BTreeSet<(NodeId, NodeId)>,
     /// Links (from, to) whose handshake has not succeeded, with the messages that wait for it.
@@ -224,37 +222,22 @@ impl fmt::Debug for Started {
 impl Transport for Endpoint {
     fn start(&self, inbound: Arc<dyn Inbound>) {
         *self.started.lock().unwrap_or_else(PoisonError::into_inner) = Some(Started(inbound.clone()));
-        let has_handshake = inbound.handshake().is_some();
 
         // Replace any earlier transport of this node, and forget its handshakes.
         let mut inner = self.network.lock();
-        let Inner { nodes, verifying, unverified, .. } = &mut *inner;
-        nodes.insert(self.id, inbound.clone());
-        verifying.remove(&self.id);
+        let Inner { nodes, unverified, .. } = &mut *inner;
+        nodes.remove(&self.id);
         unverified.retain(|(from, to), _| *from != self.id && *to != self.id);
 
-        if has_handshake {
-            for (&id, other) in nodes.iter().filter(|(id, _)| verifying.contains(id)) {
-                unverified.insert((self.id, id), Vec::new());
-                unverified.insert((id, self.id), Vec::new());
+        for (&id, other) in nodes.iter() {
+            unverified.insert((self.id, id), Vec::new());
+            unverified.insert((id, self.id), Vec::new());
 
-                let local = End { id: self.id, inbound: inbound.clone() };
-                let remote = End { id, inbound: other.clone() };
-                tokio::spawn(self.network.clone().verify(local, remote));
-            }
-            verifying.insert(self.id);
+            let local = End { id: self.id, inbound: inbound.clone() };
+            let remote = End { id, inbound: other.clone() };
+            tokio::spawn(self.network.clone().verify(local, remote));
         }
-
-        // Links that need no handshake are ready at once. `verify` reports the others.
-        let ready =
-            inner.in_touch_with(self.id).filter(|(id, _)| !inner.unverified.contains_key(&(self.id, *id)));
-        let others: Vec<_> = ready.map(|(id, other)| (id, other.clone())).collect();
-        drop(inner);
-
-        for (id, other) in others {
-            other.reachable(self.id);
-            inbound.reachable(id);
-        }
+        nodes.insert(self.id, inbound);
     }
 
     fn send(&self, group: GroupId, to: NodeId, message: Message) {

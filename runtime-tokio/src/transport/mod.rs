@@ -24,7 +24,8 @@ pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send + 'static>>;
 /// but must identify their sender reliably. Its queues must be bounded, and must drop rather than block when
 /// full.
 pub trait Transport: Debug + Send + Sync + 'static {
-    /// Starts delivering to `inbound`. Called once, before the first send.
+    /// Starts delivering to `inbound`, from each connection once its [`Handshake`] has succeeded. Called once, before the
+    /// first send.
     fn start(&self, inbound: Arc<dyn Inbound>);
 
     /// Sends a message of `group` to `to`, or drops it. Never blocks.
@@ -42,14 +43,7 @@ pub trait Transport: Debug + Send + Sync + 'static {
 
     /// Opens a stream to `to` for bulk data, such as a snapshot. The stream has lower priority than all other
     /// traffic between the two nodes, applies backpressure, and ends with the connection.
-    ///
-    /// The default implementation always fails. Without streams, a follower that needs a snapshot can't catch
-    /// up.
-    fn open(&self, _group: GroupId, to: NodeId) -> BoxFuture<Result<BoxStream, ForwardError>> {
-        Box::pin(async move {
-            Err(ForwardError::NotDelivered { to, why: "this transport does not support streams".into() })
-        })
-    }
+    fn open(&self, group: GroupId, to: NodeId) -> BoxFuture<Result<BoxStream, ForwardError>>;
 
     /// Asks the transport to check now whether the process of `peer` has [ended](Inbound::ended), because another node
     /// suspects that. Never blocks, and does nothing by default.
@@ -99,11 +93,8 @@ pub trait Inbound: Send + Sync + 'static {
     /// Delivers a stream that a peer [opened](Transport::open). Never blocks. The default drops the stream.
     fn opened(&self, _group: GroupId, _from: NodeId, _stream: BoxStream) {}
 
-    /// The handshake to run on each new connection. `None`, the default, means that this node has an empty
-    /// greeting and admits every peer.
-    fn handshake(&self) -> Option<Arc<dyn Handshake>> {
-        None
-    }
+    /// Returns the handshake to run on each new connection, or `None` if the node has stopped.
+    fn handshake(&self) -> Option<Arc<dyn Handshake>>;
 }
 
 /// Lets two nodes check that neither has lost durable state since they last met.
@@ -112,13 +103,12 @@ pub trait Inbound: Send + Sync + 'static {
 /// to [`Handshake::admit`]. The transport delivers nothing from the connection until `admit` succeeds. If it
 /// fails, the transport finishes sending its own greeting, closes the connection and tries again later.
 ///
-/// A transport that skips the handshake still works, but then a wiped or stale node can vote.
+/// The node ignores a transport that has run no handshake, because a wiped or stale node could vote through it.
 pub trait Handshake: Send + Sync + 'static {
     /// The bytes to send to `peer`, at most 64 KiB. Fails if the store has stopped.
     fn greeting(&self, peer: NodeId) -> BoxFuture<Result<Bytes, Box<dyn Error + Send + Sync>>>;
 
-    /// Checks and durably records the greeting of `peer`. Pass an empty greeting for a peer that has no
-    /// handshake. Fails if the two nodes must not communicate.
+    /// Checks and durably records the greeting of `peer`. Fails if the two nodes must not communicate.
     fn admit(&self, peer: NodeId, greeting: Bytes) -> BoxFuture<Result<(), Box<dyn Error + Send + Sync>>>;
 }
 

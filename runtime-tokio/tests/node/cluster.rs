@@ -9,8 +9,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{GroupId, Index, Message, NodeId};
-use quorate_runtime_tokio::{BoxFuture, Builder, ForwardError, Inbound, ProposeError, ReadError, Transport};
+use quorate_core::{GroupId, Index, Message, NodeId, StateError};
+use quorate_runtime_tokio::{
+    BoxFuture, Builder, ForwardError, Handshake, Inbound, ProposeError, ReadError, Transport,
+};
 
 use crate::support::{Cluster, ELECTION, GROUP, Place, Words, spawn_propose, until, until_status, within};
 
@@ -173,6 +175,14 @@ impl Transport for Unreliable {
         })
     }
 
+    fn open(
+        &self,
+        group: GroupId,
+        to: NodeId,
+    ) -> BoxFuture<Result<quorate_runtime_tokio::BoxStream, ForwardError>> {
+        self.inner.open(group, to)
+    }
+
     fn longest_request(&self) -> usize {
         1000
     }
@@ -286,8 +296,7 @@ async fn undecodable_reply_is_reported_as_applied() {
 async fn rejects_invalid_requests_and_messages_from_peers() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let stranger = cluster.network.transport(NodeId(99));
-    stranger.start(Arc::new(Deaf));
+    let stranger = connect_stranger(&cluster.network, NodeId(99), leader).await;
     let answer = within(stranger.forward(GROUP, leader, Bytes::from_static(&[9, 1, 2]))).await.unwrap();
     let text = String::from_utf8_lossy(&answer).into_owned();
     assert!(
@@ -304,6 +313,22 @@ async fn rejects_invalid_requests_and_messages_from_peers() {
     within(propose(&cluster, leader, "unharmed")).await;
 }
 
+/// Returns the transport of a node that does not run, once it has been through the handshake with `to`.
+pub(crate) async fn connect_stranger(
+    network: &quorate_runtime_tokio::MemoryNetwork,
+    id: NodeId,
+    to: NodeId,
+) -> Arc<dyn quorate_runtime_tokio::Transport> {
+    let transport = network.transport(id);
+    transport.start(Arc::new(Deaf));
+
+    let is_early = |error: ForwardError| error.to_string().contains("handshake");
+    while within(transport.forward(GroupId(404), to, Bytes::new())).await.is_err_and(is_early) {
+        tokio::task::yield_now().await;
+    }
+    transport
+}
+
 /// Takes nothing in.
 pub(crate) struct Deaf;
 
@@ -312,6 +337,20 @@ impl Inbound for Deaf {
 
     fn forwarded(&self, _: GroupId, to: NodeId, _: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
         Box::pin(async move { Err(ForwardError::NotDelivered { to, why: "deaf".to_owned() }) })
+    }
+
+    fn handshake(&self) -> Option<Arc<dyn Handshake>> {
+        Some(Arc::new(Self))
+    }
+}
+
+impl Handshake for Deaf {
+    fn greeting(&self, _: NodeId) -> BoxFuture<Result<Bytes, StateError>> {
+        Box::pin(async { Ok(Bytes::new()) })
+    }
+
+    fn admit(&self, _: NodeId, _: Bytes) -> BoxFuture<Result<(), StateError>> {
+        Box::pin(async { Ok(()) })
     }
 }
 

@@ -10,10 +10,8 @@ use quorate_core::{
     GroupId, Index, Load, Loaded, LogId, LogReader, Membership, NodeId, Recovered, Run, Snapshot, Store,
     Term, Write,
 };
-use quorate_runtime_tokio::{
-    MemorySnapshots, MemoryStore, MemoryStoreError, MemoryStoreReader, Node, ProposeError, ReadError,
-    StartError, StopReason, Stopped,
-};
+use quorate_runtime_tokio::{Node, ProposeError, ReadError, StartError, StopReason, Stopped};
+use quorate_storage_memory::{MemorySnapshots, MemoryStore, MemoryStoreError, MemoryStoreReader};
 use tokio::sync::oneshot;
 
 use crate::support::{Cluster, GROUP, Place, Words, alone, spawn_propose, start_alone, within};
@@ -189,6 +187,22 @@ impl Store for Faulty {
 
     fn refused(error: &MemoryStoreError) -> Option<GroupId> {
         MemoryStore::refused(error)
+    }
+
+    fn set_commit_hint(&mut self, group: GroupId, index: quorate_core::Index) {
+        self.store.set_commit_hint(group, index);
+    }
+
+    fn commit_hint(&self, group: GroupId) -> quorate_core::Index {
+        self.store.commit_hint(group)
+    }
+
+    fn metadata(&self) -> Option<Vec<u8>> {
+        self.store.metadata()
+    }
+
+    fn set_metadata(&mut self, metadata: &[u8]) -> Result<(), Self::Error> {
+        self.store.set_metadata(metadata)
     }
 
     fn reader(&self) -> FaultyReader {

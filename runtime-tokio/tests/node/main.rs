@@ -23,7 +23,6 @@ mod preference;
 mod quiescence;
 mod record;
 mod recovery_rate;
-mod reexports;
 mod resend;
 mod safeguards;
 mod sessions;

@@ -2,6 +2,7 @@
 //!
 //! Each test has a recorder of its own, for its own thread: on that its nodes are started, and all their tasks run.
 
+use crate::cluster::connect_stranger;
 use crate::{divergence::Sums, support};
 
 use std::{collections::BTreeMap, num::NonZeroU64};
@@ -267,7 +268,7 @@ async fn group_labels_depend_on_the_metrics_level() {
         }
         // For a group that was never here: which one that is, others choose, so there is no series for each.
         let stray = Message { term: Term(1), body: Body::TimeoutNow };
-        network.transport(NodeId(2)).send(GroupId(9), NodeId(1), stray);
+        connect_stranger(&network, NodeId(2), NodeId(1)).await.send(GroupId(9), NodeId(1), stray);
         seen.look();
         if !series.is_empty() {
             assert_eq!(seen.number("quorate_messages_refused_total{node=1}"), 1.0, "{level:?}");
@@ -299,7 +300,7 @@ async fn counts_refused_requests_and_messages() {
     // No snapshot is announced without its bytes.
     let snapshot = Snapshot { last: LogId::new(Term(9), Index(9)), membership: Membership::of_voters([id]) };
     let message = Message { term: Term(9), body: Body::InstallSnapshot { snapshot: Box::new(snapshot) } };
-    network.transport(NodeId(2)).send(GROUP, id, message);
+    connect_stranger(&network, NodeId(2), id).await.send(GROUP, id, message);
     let counts = within(node.status()).await.unwrap().counts;
     assert_eq!((counts.overloaded, counts.messages_refused), (2, 1));
     seen.look();

@@ -14,11 +14,10 @@ use crate::{
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 
 /// Returns a cluster, and a follower that applies each entry well after the leader has replied.
-async fn with_slow_follower(has_old_peers: bool) -> (Cluster, NodeId) {
+async fn with_slow_follower() -> (Cluster, NodeId) {
     let mut cluster = Cluster::in_virtual_time(3);
     for id in cluster.ids() {
-        let mut tap = Tap::new(cluster.network.transport(id));
-        tap.has_old_peers = has_old_peers;
+        let tap = Tap::new(cluster.network.transport(id));
         cluster.start_over(id, Arc::new(tap), |builder| builder).await;
     }
     let follower = cluster.others(cluster.leader().await)[0];
@@ -29,7 +28,7 @@ async fn with_slow_follower(has_old_peers: bool) -> (Cluster, NodeId) {
 
 #[tokio::test(start_paused = true)]
 async fn the_reader_waits_and_the_writer_does_not() {
-    let (cluster, follower) = with_slow_follower(false).await;
+    let (cluster, follower) = with_slow_follower().await;
     let node = cluster.node(follower);
     let last = |words: &Words| words.texts().pop().unwrap_or_default();
 
@@ -46,7 +45,7 @@ async fn the_reader_waits_and_the_writer_does_not() {
 
 #[tokio::test(start_paused = true)]
 async fn a_follower_that_is_cut_off_fails_reads_but_can_be_inspected() {
-    let (cluster, follower) = with_slow_follower(false).await;
+    let (cluster, follower) = with_slow_follower().await;
     let node = cluster.node(follower);
     node.propose("a").await.unwrap();
     cluster.network.isolate(follower);
@@ -56,16 +55,4 @@ async fn a_follower_that_is_cut_off_fails_reads_but_can_be_inspected() {
 
     cluster.network.heal();
     assert_eq!(node.read_stale(Words::texts).await.unwrap(), ["a"]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn own_writes_are_visible_under_a_leader_that_reports_no_indexes() {
-    let (cluster, follower) = with_slow_follower(true).await;
-    let node = cluster.node(follower);
-
-    for count in 1..=3 {
-        node.propose("a").await.unwrap();
-        assert_eq!(node.read_stale(Words::texts).await.unwrap().len(), count);
-    }
-    assert_eq!(node.status().await.unwrap().counts.forwarded, 4, "only the first request is refused");
 }

@@ -26,7 +26,9 @@ impl Test {
     /// Starts a node of three whose only peer is the test.
     pub(crate) async fn lead(self: &Arc<Self>, builder: Builder<Words>) -> Node<Words> {
         let store = MemoryStore::new(Membership::of_voters([1, 2, 3].map(NodeId)));
-        builder.store(store).transport(self.clone()).start(Words::default()).await.unwrap()
+        let node = builder.store(store).transport(self.clone()).start(Words::default()).await.unwrap();
+        self.node.get().unwrap().handshake().unwrap().admit(NodeId(1), Bytes::new()).await.unwrap();
+        node
     }
 
     fn heartbeat(&self, round: u64) {
@@ -66,9 +68,34 @@ impl Transport for Test {
         Box::pin(async move { Err(ForwardError::NotDelivered { to, why: "nobody is there".to_owned() }) })
     }
 
+    fn open(
+        &self,
+        _: GroupId,
+        to: NodeId,
+    ) -> BoxFuture<Result<quorate_runtime_tokio::BoxStream, ForwardError>> {
+        Box::pin(async move { Err(ForwardError::NotDelivered { to, why: "nobody is there".to_owned() }) })
+    }
+
     fn shutdown(&self) -> BoxFuture<()> {
         Box::pin(async {})
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transport_that_skips_the_handshake_is_ignored() {
+    let test = Arc::new(Test::default());
+    let store = MemoryStore::new(Membership::of_voters([1, 2, 3].map(NodeId)));
+    let builder = Node::builder(NodeId(2)).store(store).transport(test.clone());
+    let node = builder.start(Words::default()).await.unwrap();
+
+    test.heartbeat(1);
+    assert_eq!(node.status().await.unwrap().raft.leader, None);
+
+    test.node.get().unwrap().handshake().unwrap().admit(NodeId(1), Bytes::new()).await.unwrap();
+    test.heartbeat(2);
+    test.until_answered(2).await;
+    let is_first_reply = |message: &Message| matches!(message.body, Body::HeartbeatReply { round: 1, .. });
+    assert!(!test.heard.lock().unwrap().iter().any(is_first_reply));
 }
 
 /// The leader's heartbeats arrived during the pause. One that waits in the inbox, or leaves the socket as soon as

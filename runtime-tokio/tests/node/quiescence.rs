@@ -200,6 +200,10 @@ async fn absent_member_does_not_prevent_quiescence() {
 struct Ears(Arc<dyn Inbound>);
 
 impl Inbound for Ears {
+    fn handshake(&self) -> Option<Arc<dyn quorate_runtime_tokio::Handshake>> {
+        self.0.handshake()
+    }
+
     fn receive(&self, group: GroupId, from: NodeId, message: Message) {
         self.0.receive(group, from, message);
     }

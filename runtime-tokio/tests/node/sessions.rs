@@ -3,10 +3,11 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use quorate_core::sessions::{Command, Reply};
 use quorate_core::{Membership, NodeId};
 use quorate_runtime_tokio::{
     MemoryNetwork, MemoryStore, Node, Transport,
-    sessions::{Client, Command, Limits, Reply, SessionError, Sessions},
+    sessions::{Client, Limits, SessionError, Sessions},
 };
 
 use crate::{

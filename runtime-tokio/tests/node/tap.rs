@@ -19,21 +19,12 @@ pub(crate) struct Tap {
     pub(crate) inbound: OnceLock<Arc<dyn Inbound>>,
     /// Whether a probe finds the peer's process ended.
     pub(crate) confirms: AtomicBool,
-    /// Whether the peers refuse the kinds of request that 0.1.2 does not know.
-    pub(crate) has_old_peers: bool,
 }
 
 impl Tap {
     pub(crate) fn new(inner: Arc<dyn Transport>) -> Self {
         let (inbound, confirms) = Default::default();
-        Self {
-            inner,
-            inbound,
-            confirms,
-            has_old_peers: false,
-            wrap_inbound: |it| it,
-            wrap_stream: Arc::new(|it| it),
-        }
+        Self { inner, inbound, confirms, wrap_inbound: |it| it, wrap_stream: Arc::new(|it| it) }
     }
 
     pub(crate) fn report(&self, peer: NodeId) {
@@ -59,9 +50,6 @@ impl Transport for Tap {
     }
 
     fn forward(&self, group: GroupId, to: NodeId, request: Bytes) -> BoxFuture<Result<Bytes, ForwardError>> {
-        if self.has_old_peers && request[1] > 5 {
-            return Box::pin(async { Ok(Bytes::from_static(b"\x01\x04unknown kind")) });
-        }
         self.inner.forward(group, to, request)
     }
 

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use quorate_coord::{
-    machine::{Command, FIRST_VERSION, Machine, Reply},
+    machine::{Command, Machine, OLDEST_VERSION, Reply},
     pb::{
         authpb::Permission,
         command::{
@@ -87,8 +87,8 @@ fn payload(random: &mut Random, now: u64) -> Bytes {
     let mut payload = payload.to_vec();
     match random.below(40) {
         // Of a format to come; of no kind; no command at all.
-        0 => payload = wire(FIRST_VERSION + 1, Some(Op::Put(put(random)))),
-        1 => payload = wire(FIRST_VERSION, None),
+        0 => payload = wire(OLDEST_VERSION + 1, Some(Op::Put(put(random)))),
+        1 => payload = wire(OLDEST_VERSION, None),
         2 => payload.truncate(payload.len() / 2),
         3 => payload.iter_mut().for_each(|byte| *byte ^= 0x55),
         _ => {}
@@ -213,17 +213,22 @@ fn members(random: &mut Random) -> MembersChange {
     };
     let change = match random.below(8) {
         0 => Known::Raft(RaftMembers { index: 1, voters: vec![1, 2, 3], learners: vec![4], next_id: 5 }),
-        1 => Known::Record(record(FIRST_VERSION)),
+        1 => Known::Record(record(OLDEST_VERSION)),
         2 => Known::Hearsay(record(0)),
         3 => Known::Moved(record(0)),
-        4 => Known::First(record(FIRST_VERSION)),
+        4 => Known::First(record(OLDEST_VERSION)),
         5 | 6 => {
             let kind = random.below(6) as i32;
             Known::Wish(MembershipWish { number: 0, kind, id, peer_urls: url() })
         }
         _ => Known::Refused(WishEnded { number: random.below(3), ..WishEnded::default() }),
     };
-    MembersChange { cluster: random.below(2), term: random.below(3), change: Some(change) }
+    MembersChange {
+        cluster: random.below(2),
+        term: random.below(3),
+        change: Some(change),
+        protocol: OLDEST_VERSION,
+    }
 }
 
 fn user(random: &mut Random) -> String {

@@ -85,7 +85,7 @@ fn rollbacks_are_reproducible_and_reach_their_paths() {
 #[test]
 fn rollbacks_reach_their_rare_paths() {
     let options = Options { workload: Some("rollback".to_owned()), ..Options::new(0) };
-    for (seed, name) in [(26, "commands that panicked"), (55, "rollbacks that needed a step")] {
+    for (seed, name) in [(26, "commands that panicked"), (61, "rollbacks that needed a step")] {
         let summary = Stack::Real.run_seeds(seed..seed + 1, &options, 1, || true, |_| {});
         assert_eq!(summary.violation, None);
         assert!(summary.counts.iter().any(|(found, count)| found == name && count > 0), "no {name}");

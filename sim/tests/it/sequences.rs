@@ -18,16 +18,16 @@ use commands::{Pair, snapshot};
 
 /// What a hundred sequences each have led to.
 const EXPECTED: [u64; 10] = [
-    0x1ee4fc0c60282614,
-    0xc488773b532cea3b,
-    0xed807e4aab3e7c57,
-    0x048db61ba07820e8,
-    0x27117147804af692,
-    0xa86e377efe5c54a6,
-    0x46d17b9e3ba85528,
-    0xd149aabd88a69071,
-    0x1ee179ad0646785a,
-    0x8c9bd2d9fb6c4d47,
+    0xb4a537f09f9dad32,
+    0x87119c0050c05a2d,
+    0xc7bf1e88504d0b44,
+    0x76184c3ce4fd8d16,
+    0xee8a550dbcac0e85,
+    0xa5cf4fe470e51c01,
+    0x2690da542250dd27,
+    0xb7d85c8f6f864b6a,
+    0xfea651d30f281251,
+    0x20229308545d6ad4,
 ];
 
 #[test]

@@ -15,7 +15,7 @@ use super::{
 /// If the check fails.
 pub fn keeps_metadata(setup: &impl Setup) {
     let mut subject = Subject::new(setup, "metadata");
-    let (mut expected, origin) = (subject.store().metadata().map(|_| Vec::new()), subject.store().origin());
+    let (mut expected, origin) = (Some(Vec::new()), subject.store().origin());
     let values = [vec![7; 20_000], Vec::new(), b"history".to_vec(), vec![8; 20_000], Vec::new(), Vec::new()];
     for (step, next) in values.into_iter().enumerate() {
         for _ in 0..2 {
@@ -25,16 +25,14 @@ pub fn keeps_metadata(setup: &impl Setup) {
             subject.append(1, 2);
             subject.reopen();
         }
-        if let Some(expected) = &mut expected {
-            if step < 2 {
-                let set = subject.store().set_metadata(&next);
-                subject.good("setting the metadata", set);
-            } else {
-                subject.append_with_metadata(&next);
-                subject.reopen();
-            }
-            *expected = next;
+        if step < 2 {
+            let set = subject.store().set_metadata(&next);
+            subject.good("setting the metadata", set);
+        } else {
+            subject.append_with_metadata(&next);
+            subject.reopen();
         }
+        expected = Some(next);
     }
 }
 
@@ -57,7 +55,7 @@ pub fn keeps_commit_hints(setup: &impl Setup) {
         subject.reopen();
         found.push(subject.store().commit_hint(GROUP).0);
     }
-    if found != [0, 3, 3, 5, 5, 5, 5] && found != [0; 7] {
+    if found != [0, 3, 3, 5, 5, 5, 5] {
         subject.fail(format!("the hints 3, 5 and 4, each followed by a restart, were reported as {found:?}"));
     }
 }
@@ -95,7 +93,7 @@ pub fn metadata_crash_points<H: Harness>(harness: &H) {
     let (disk, mut rng) = (Disk::new(), Rng::new(0));
     disk.record();
     let mut store = harness.make(&disk, &[(GROUP, voters(3))]).expect("the disk has no faults");
-    let Some(old) = store.metadata() else { return };
+    let old = store.metadata().expect("a store keeps metadata");
     let (new, created) = (vec![7; 3000], disk.count());
     store.set_metadata(&new).expect("the disk has no faults");
     let (trace, mut steps) = (disk.take_trace(), 0);

@@ -123,7 +123,7 @@ pub(crate) struct State {
     pub(crate) hard_state: HardState,
     /// The last entry as of that commit. Runs of later commits may follow it.
     pub(crate) last: LogId,
-    /// The commit hint. Earlier store versions wrote 0 here.
+    /// The commit hint, or 0.
     pub(crate) hint: Index,
 }
 

@@ -93,7 +93,7 @@ impl FsDirectory {
     pub(crate) fn lock_read_only(&self) -> io::Result<Option<Box<dyn Any + Send>>> {
         match File::open(self.path.join(LOCK)) {
             Ok(file) => guard(file.try_lock_shared(), file),
-            // An earlier release had no lock file, and a copy of a directory may lack it.
+            // A copy of a directory may lack the lock file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Some(Box::new(()))),
             Err(error) => Err(error),
         }

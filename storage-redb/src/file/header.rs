@@ -17,26 +17,19 @@ use std::io;
 use quorate_core::{GroupId, HardState, Incarnation, Index, LogId, NodeId, Term};
 use redb::StorageBackend;
 
-use crate::{Error, Fact, Identity};
+use crate::{Error, Fact, Identity, legacy};
 
 /// The size of the header. The journal and then the database follow it.
 pub(crate) const HEADER_LEN: u64 = 16 << 10;
 
 /// The file format version that this release writes.
-///
-/// - Version 2 adds `formerly` and snapshot files.
-/// - Version 3 adds group removal. An older release would let a removed group be created again.
-/// - Version 4 adds the journal. An older release would miss the commits in it.
-/// - Version 5 adds commit hints and the metadata record.
 const VERSION: u32 = 5;
-const KNOWN: &str = "1 to 5";
+const KNOWN: &str = "4 and 5";
 
 const MAGIC: &[u8; 16] = b"quorate store\r\n\x1a";
 const IDENTITY_LEN: usize = 16 + 4 + 16 + 8 + MAX_FORMERLY * 16 + 4 + 4;
-const IDENTITY_LEN_3: usize = IDENTITY_LEN - 4;
 /// The number of former cluster ids that a store remembers.
 const MAX_FORMERLY: usize = 8;
-const IDENTITY_LEN_1: usize = 16 + 4 + 16 + 8 + 4;
 
 // The identity fits in one sector, so overwriting it is atomic.
 const _: () = assert!(IDENTITY_LEN <= 512);
@@ -138,25 +131,18 @@ fn parse_identity(page: &[u8], file: &str) -> Result<IdentityPage, Error> {
         return Ok(IdentityPage::Damaged("it does not start with a store header"));
     }
     let version = rest.u32().unwrap_or_default();
-    let len = match version {
-        1 => IDENTITY_LEN_1,
-        2 | 3 => IDENTITY_LEN_3,
-        4..=VERSION => IDENTITY_LEN,
-        found => {
-            let (file, what) = (file.to_owned(), "the store's file");
-            return Err(Error::UnknownVersion { file, what, found, known: KNOWN });
-        }
-    };
+    if !(legacy::OLDEST_STORE..=VERSION).contains(&version) {
+        let (file, what) = (file.to_owned(), "the store's file");
+        return Err(Error::UnknownVersion { file, what, found: version, known: KNOWN });
+    }
     let mut parse = || {
         let (cluster, node) = (u128::from_le_bytes(rest.take()?), NodeId(rest.u64()?));
         let mut formerly = [0; MAX_FORMERLY];
-        if version > 1 {
-            for cluster in &mut formerly {
-                *cluster = u128::from_le_bytes(rest.take()?);
-            }
+        for cluster in &mut formerly {
+            *cluster = u128::from_le_bytes(rest.take()?);
         }
-        let journal = if version > 3 { rest.u32()? } else { 0 };
-        let sum = crc32c::crc32c(page.get(..len.checked_sub(4)?)?);
+        let journal = rest.u32()?;
+        let sum = crc32c::crc32c(page.get(..IDENTITY_LEN - 4)?);
         let owner = Owner { identity: Identity { cluster, node }, formerly, journal, version };
         (rest.u32()? == sum).then_some(owner)
     };

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use quorate_core::{GroupId, LogId, Membership, Store as _};
+use quorate_core::{GroupId, Membership, Store as _};
 use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend};
 
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
             Base, COMMIT_KEY, GROUPS, Kind, LOG, METADATA_KEY, Metadata, Removed, State, base_key,
             decode_commit, kind_of, state_key,
         },
-        recovery::{bad_group, bad_record, end_of_log, no_snapshot},
+        recovery::{bad_group, bad_record, end_of_log},
     },
     error::from_redb,
     file::{
@@ -211,7 +211,7 @@ pub(crate) fn open_on(
     let poison = Poison::default();
     let checked = check(options, &medium, owner, &name)?;
     if owner.is_old() {
-        upgrade(&*medium, owner, &checked, &name)?;
+        upgrade(&*medium, owner)?;
     }
     let Checked { db, groups, bases, removed, metadata, commit, slot, settled } = checked;
     let catalog = Catalog::load(
@@ -312,15 +312,10 @@ pub(crate) fn check(
     Ok(Checked { db, groups, bases, removed, metadata, commit, slot, settled })
 }
 
-/// Upgrades the file to the current version. Version 1 had no snapshot files, so none of its logs may be
-/// compacted.
-fn upgrade(medium: &dyn StorageBackend, owner: Owner, checked: &Checked, name: &str) -> Result<(), Error> {
-    let mut bases = checked.bases.iter().filter(|_| owner.version == 1);
-    if let Some((group, base)) = bases.find(|(_, base)| base.id != LogId::ZERO) {
-        return Err(no_snapshot(name, *group, base.id));
-    }
+/// Upgrades the file to the current version.
+fn upgrade(medium: &dyn StorageBackend, owner: Owner) -> Result<(), Error> {
     let io = |source| Error::Io { doing: "upgrading the store's file", source };
-    write_identity(medium, Owner { version: Owner::new(owner.identity).version, ..owner }).map_err(io)?;
+    write_identity(medium, owner).map_err(io)?;
     medium.sync_data().map_err(io)
 }
 
@@ -468,7 +463,7 @@ fn damaged(name: &str, what: impl Into<String>) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_core::{HardState, Incarnation, Index, Term};
+    use quorate_core::{HardState, Incarnation, Index, LogId, Term};
 
     fn group(index: u64, incarnation: u64) -> Group {
         Group {

@@ -6,7 +6,7 @@ use quorate_core::{
     GroupId, Index, Membership, NodeId, Rebase, Recovered, Run, Snapshot, SnapshotReader, Snapshots, Store,
     Term,
 };
-use quorate_runtime_tokio::conformance::{Disk, Left, Rng, Trace};
+use quorate_storage_memory::conformance::{Disk, Left, Rng, Trace};
 use quorate_storage_redb::{
     ArchiveHeader, ArchiveReader, ArchiveWriter, Error, Identity, Options, RedbStore,
 };
@@ -169,19 +169,17 @@ fn interrupted_restore_is_atomic_and_can_be_retried() {
 
 #[test]
 fn interrupted_format_upgrade_can_be_retried() {
-    for fixture in ["tests/fixtures/v1", "tests/fixtures/v2"] {
-        let disk = Files::of_dir(Path::new(fixture)).disk();
-        disk.record();
-        open(&disk, IDENTITY).unwrap().close().unwrap();
-        disk.freeze();
-        let images = each_crash(&disk.take_trace(), |disk, step| {
-            let mut store = open(&disk, IDENTITY).unwrap_or_else(|error| panic!("step {step}: {error}"));
-            let recovered = store.recover(GroupId(0)).unwrap();
-            assert_eq!((recovered.hard_state.term, recovered.last), (Term(4), Index(5)), "step {step}");
-            store.close().unwrap();
-            let version = &Files::of_disk(&disk).0["quorate.store"][16..20];
-            assert_eq!(version, 5_u32.to_le_bytes());
-        });
-        assert!(images > 3, "{images}");
-    }
+    let disk = Files::of_dir(Path::new("tests/fixtures/v4")).disk();
+    disk.record();
+    open(&disk, IDENTITY).unwrap().close().unwrap();
+    disk.freeze();
+    let images = each_crash(&disk.take_trace(), |disk, step| {
+        let mut store = open(&disk, IDENTITY).unwrap_or_else(|error| panic!("step {step}: {error}"));
+        let recovered = store.recover(GroupId(0)).unwrap();
+        assert_eq!((recovered.hard_state.term, recovered.last), (Term(4), Index(5)), "step {step}");
+        store.close().unwrap();
+        let version = &Files::of_disk(&disk).0["quorate.store"][16..20];
+        assert_eq!(version, 5_u32.to_le_bytes());
+    });
+    assert!(images > 3, "{images}");
 }

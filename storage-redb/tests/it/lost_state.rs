@@ -10,7 +10,8 @@ use quorate_core::{
     ChangeOp, Entry, GroupId, Index, LogId, MembershipChange, NodeId, Snapshot, Source, StateError,
     StateMachine, Term,
 };
-use quorate_runtime_tokio::{Host, MemoryNetwork, Node, StartError, StateMismatch, conformance::Disk};
+use quorate_runtime_tokio::{Host, MemoryNetwork, Node, StartError, StateMismatch};
+use quorate_storage_memory::conformance::Disk;
 use quorate_storage_redb::{ArchiveHeader, ArchiveReader, ArchiveWriter, Identity, Options, RedbStore};
 use tokio::time::{sleep, timeout};
 

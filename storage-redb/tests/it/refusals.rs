@@ -116,7 +116,7 @@ fn unknown_version_error_lists_the_supported_versions() {
         assert!(matches!(error, Error::UnknownVersion { found: 6, .. }));
         let file = node.join("quorate.store");
         let expected = format!(
-            "unknown version 6 of the store's file ({}); this release knows 1 to 5. Run the release that wrote it, or a newer one",
+            "unknown version 6 of the store's file ({}); this release knows 4 and 5. Run the release that wrote it, or a newer one",
             file.display()
         );
         assert_eq!(error.to_string(), expected);

@@ -10,7 +10,6 @@ use crate::{
         limits::Limits,
     },
     pki::{Identity, names::ClusterId},
-    protocol::version::KNOWN_VERSIONS,
 };
 
 /// Options for [`QuicTransport::bind`](crate::QuicTransport::bind).
@@ -31,10 +30,6 @@ pub struct Options {
     /// The allow-list: the nodes of the cluster that may connect, or `None` for all. See
     /// [`QuicTransport::set_allowed`](crate::QuicTransport::set_allowed).
     pub allow: Option<BTreeSet<NodeId>>,
-    /// The enabled transport versions, out of [`KNOWN_TRANSPORT_VERSIONS`](crate::KNOWN_TRANSPORT_VERSIONS).
-    /// Each connection uses the newest that both sides enable. Defaults to all; restrict it to keep a release
-    /// from using newer features.
-    pub versions: Vec<u8>,
     /// The certificate, key and trusted authorities. See
     /// [`QuicTransport::set_identity`](crate::QuicTransport::set_identity).
     pub identity: Identity,
@@ -43,7 +38,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// Creates options for the identity's node, with an empty address book, no allow-list, all versions and
+    /// Creates options for the identity's node, with an empty address book, no allow-list and
     /// the default limits.
     #[must_use]
     pub fn new(listen: SocketAddr, identity: Identity) -> Self {
@@ -54,7 +49,6 @@ impl Options {
             peers: Vec::new(),
             resolver: Resolver::default(),
             allow: None,
-            versions: KNOWN_VERSIONS.to_vec(),
             identity,
             limits: Limits::default(),
         }

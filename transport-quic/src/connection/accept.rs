@@ -13,7 +13,7 @@ use crate::{
     peer::{Link, Peer},
     protocol::{
         code::{Cause, Code},
-        version::{CALL_PROTOCOL, negotiated},
+        version::{self, CALL_PROTOCOL, negotiated},
     },
     state::Shared,
     stats::Counter,
@@ -99,9 +99,9 @@ async fn accept_peer(shared: &Arc<Shared>, connection: Connection) {
         Ok(node) => node,
         Err(refusal) => return refuse(refusal),
     };
-    let Some(version) = shared.versions.agreed(&connection) else {
+    let Some(version) = version::agreed(&connection) else {
         let max_wait = shared.limits.dial_timeout;
-        let why = shared.versions.refuse(&connection, (shared.id, node), max_wait).await;
+        let why = version::refuse(&connection, (shared.id, node), max_wait).await;
         return refused(listener, from, &listener.refusals.version, &why);
     };
     match admit(shared, node) {

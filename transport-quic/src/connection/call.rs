@@ -170,10 +170,9 @@ fn classify(listener: &Listener, address: &PeerAddress, err: &ConnectionError) -
         },
     };
     match (alert(err), err) {
-        (Some(NO_PROTOCOL), _) => failed(
-            address,
-            "the node does not answer calls, because it uses per-node certificates or an older release",
-        ),
+        (Some(NO_PROTOCOL), _) => {
+            failed(address, "the node does not answer calls, because it uses per-node certificates")
+        }
         (Some(_), _) => untrusted(&listener.explain(err)),
         (None, ConnectionError::ApplicationClosed(close)) => match Code::from_number(close.error_code) {
             Some(Code::Busy) => unreachable(address, &quoted(&close.reason)),

@@ -21,6 +21,7 @@ use crate::{
     peer::{Link, Peer},
     pki::names::node_name,
     protocol::code::{Cause, Code},
+    protocol::version,
     state::Shared,
     tls,
 };
@@ -187,7 +188,7 @@ impl Dialler {
         } else {
             node_name(shared.cluster, peer.id)
         };
-        let config = shared.listener.tls().client(named, shared.versions.protocols());
+        let config = shared.listener.tls().client(named, version::protocols());
         let config = config.inspect_err(|err| peer.warn(&address, CONNECT_FAILED, err)).ok()?;
         let connecting = endpoint.connect_with(config, address, &name);
         let connecting = match connecting {
@@ -219,8 +220,8 @@ impl Dialler {
             connection.close(Code::Identity.number(), why.as_bytes());
             return None;
         }
-        let Some(version) = shared.versions.agreed(&connection) else {
-            let why = shared.versions.report_mismatch(&connection, shared.limits.dial_timeout).await;
+        let Some(version) = version::agreed(&connection) else {
+            let why = version::report_mismatch(&connection, shared.limits.dial_timeout).await;
             peer.warn(&address, CONNECT_FAILED, &why);
             return None;
         };

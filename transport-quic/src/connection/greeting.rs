@@ -13,7 +13,6 @@ use crate::{
     protocol::{
         code::Code,
         framing::{HELLO, Kind, hello},
-        version::GREETING_SINCE,
     },
     state::Shared,
 };
@@ -38,7 +37,7 @@ pub(crate) async fn admit(
     };
     let mut sent = None;
     let verdict = tokio::select! {
-        verdict = exchange(shared, peer, link, node.as_deref(), &mut sent) => verdict,
+        verdict = exchange(peer, link, node.as_deref(), &mut sent) => verdict,
         () = abandoned => return false,
         () = shared.stop.cancelled() => return false,
     };
@@ -58,29 +57,14 @@ pub(crate) async fn admit(
 }
 
 async fn exchange(
-    shared: &Shared,
     peer: &Peer,
     link: &Link,
     node: Option<&dyn Handshake>,
     sent: &mut Option<SendStream>,
 ) -> Result<(), BoxError> {
-    let theirs = if link.version >= GREETING_SINCE {
-        let own = match node {
-            Some(node) => node.greeting(peer.id).await?,
-            None => Bytes::new(),
-        };
-        *sent = send(link, own).await;
-        receive(link).await?
-    } else if shared.versions.reaches(GREETING_SINCE) {
-        Bytes::new()
-    } else {
-        // The peer may well have a greeting, but this node is configured not to ask for it.
-        return Ok(());
-    };
-    match node {
-        Some(node) => node.admit(peer.id, theirs).await,
-        None => Ok(()),
-    }
+    let node = node.ok_or("this node has stopped")?;
+    *sent = send(link, node.greeting(peer.id).await?).await;
+    node.admit(peer.id, receive(link).await?).await
 }
 
 async fn send(link: &Link, greeting: Bytes) -> Option<SendStream> {

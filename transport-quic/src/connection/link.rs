@@ -21,7 +21,6 @@ use crate::{
         code::{Cause, Code, quoted},
         framing::{ENVELOPE, HELLO, Kind, Packer, Parser, Violation, hello},
         stream_io::{BATCH, PIECES, priority, read_into},
-        version::CALLS_SINCE,
     },
     rpc::{calls, forward},
     state::Shared,
@@ -91,15 +90,13 @@ async fn run(shared: Arc<Shared>, peer: Arc<Peer>, link: Arc<Link>, inbound: Arc
         let longest = shared.limits.answer_bytes;
         incoming.spawn(accept_messages(peer.clone(), link.clone(), inbound.clone(), longest));
         incoming.spawn(accept_streams(shared.clone(), peer.clone(), link.clone(), inbound.clone()));
-        if link.version >= CALLS_SINCE {
-            let (peer, link) = (peer.clone(), link.clone());
-            tasks.spawn(async move {
-                if let Err(violation) = calls::run(&peer, &link, longest).await {
-                    refuse(&peer, &link, &violation);
-                }
-                link.calls.end();
-            });
-        }
+        let (peer, link) = (peer.clone(), link.clone());
+        tasks.spawn(async move {
+            if let Err(violation) = calls::run(&peer, &link, longest).await {
+                refuse(&peer, &link, &violation);
+            }
+            link.calls.end();
+        });
     }
     if shared.limits.probe {
         tasks.spawn(probe::watch(shared.clone(), peer.clone(), link.clone(), inbound.clone()));
@@ -341,7 +338,7 @@ mod tests {
         ClusterId, Limits, Options, QuicTransport, node_name,
         peer::pending::CallError,
         pki::{Ca, Identity},
-        protocol::version::{KNOWN_VERSIONS, Versions},
+        protocol::version::{self, VERSION},
         tls::Tls,
     };
 
@@ -359,7 +356,24 @@ mod tests {
         }
     }
 
+    /// A handshake that admits every peer.
+    struct Welcoming;
+
+    impl quorate_runtime_tokio::Handshake for Welcoming {
+        fn greeting(&self, _: NodeId) -> BoxFuture<Result<Bytes, quorate_core::StateError>> {
+            Box::pin(async { Ok(Bytes::new()) })
+        }
+
+        fn admit(&self, _: NodeId, _: Bytes) -> BoxFuture<Result<(), quorate_core::StateError>> {
+            Box::pin(async { Ok(()) })
+        }
+    }
+
     impl Inbound for Inbox {
+        fn handshake(&self) -> Option<Arc<dyn quorate_runtime_tokio::Handshake>> {
+            Some(Arc::new(Welcoming))
+        }
+
         fn receive(&self, _group: GroupId, _from: NodeId, _message: Message) {
             std::thread::sleep(Duration::from_millis(50));
             self.record("a message");
@@ -380,13 +394,13 @@ mod tests {
 
     /// Returns both ends of a connection dialled by the other node, after the handshake and before use.
     async fn dialled(identity: impl Fn(NodeId) -> Identity) -> (Connection, Connection) {
-        let (limits, versions) = (Limits::default(), Versions::new(KNOWN_VERSIONS).unwrap());
+        let limits = Limits::default();
         let [mine, other] =
-            [ME, OTHER].map(|id| Tls::for_node(&identity(id), (CLUSTER, id), &limits, &versions).unwrap());
+            [ME, OTHER].map(|id| Tls::for_node(&identity(id), (CLUSTER, id), &limits).unwrap());
         let listens = Endpoint::server(mine.1, (Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let dials = Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let at = listens.local_addr().unwrap();
-        let config = other.0.client(&at.into(), versions.protocols()).unwrap();
+        let config = other.0.client(&at.into(), version::protocols()).unwrap();
         let dialling = dials.connect_with(config, at, &node_name(CLUSTER, ME)).unwrap();
         let (here, there) = tokio::join!(async { listens.accept().await.unwrap().await }, dialling);
         (here.unwrap(), there.unwrap())
@@ -422,7 +436,7 @@ mod tests {
             let inbox = Arc::new(Inbox::default());
             node.start(inbox.clone());
             let (here, there) = dialled(identity).await;
-            let version = node.shared.versions.agreed(&here).unwrap();
+            let version = version::agreed(&here).unwrap();
 
             // A complete message has already arrived on the connection.
             send(&there, version, 1).await;
@@ -454,7 +468,7 @@ mod tests {
         // The second connection replaces the first, and then the peer shuts down.
         for _ in 0..2 {
             let (here, there) = dialled(identity).await;
-            let version = shared.versions.agreed(&here).unwrap();
+            let version = version::agreed(&here).unwrap();
             assert!(adopt(shared, &peer, Link::new(here, OTHER, version, &shared.limits)));
             send(&there, version, 3).await;
             connections.push(there);
@@ -477,7 +491,7 @@ mod tests {
         for _ in 0..16 {
             let (here, there) = dialled(|id| ca.issue(id).unwrap().identity().unwrap()).await;
             let peer = Arc::new(Peer::new(OTHER, None, &limits));
-            let link = Arc::new(Link::new(here, OTHER, CALLS_SINCE, &limits));
+            let link = Arc::new(Link::new(here, OTHER, VERSION, &limits));
             let until = tokio::time::Instant::now() + limits.forward_timeout;
             let running = tokio::spawn({
                 let link = link.clone();

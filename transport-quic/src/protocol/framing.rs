@@ -3,10 +3,7 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_core::{Class, GroupId, Message, wire};
 
-use crate::protocol::{
-    code::Code,
-    version::{ANSWERS_SINCE, BULK_SINCE, CALLS_SINCE},
-};
+use crate::protocol::code::Code;
 
 /// The first bytes of every stream.
 pub(crate) const MAGIC: [u8; 4] = *b"qrte";
@@ -53,14 +50,14 @@ impl Kind {
         }
     }
 
-    const fn from_code(code: u8, version: u8) -> Option<Self> {
+    const fn from_code(code: u8) -> Option<Self> {
         match code {
             0 => Some(Self::Messages(Class::Control)),
             1 => Some(Self::Messages(Class::Append)),
             2 => Some(Self::Forward),
-            3 if version >= BULK_SINCE => Some(Self::Bulk),
-            4 if version >= CALLS_SINCE => Some(Self::Calls),
-            5 if version >= ANSWERS_SINCE => Some(Self::Answer),
+            3 => Some(Self::Bulk),
+            4 => Some(Self::Calls),
+            5 => Some(Self::Answer),
             _ => None,
         }
     }
@@ -248,7 +245,7 @@ impl Parser {
         self.in_hello = code.is_none();
         let Some(code) = code else { return Ok(None) };
         self.at += HELLO;
-        Kind::from_code(code, agreed).map(Some).ok_or(Violation::Kind { found: code })
+        Kind::from_code(code).map(Some).ok_or(Violation::Kind { found: code })
     }
 
     /// Returns the next frame if it is complete.
@@ -435,8 +432,7 @@ mod tests {
         assert_eq!(parse(b"qx"), Err(Violation::Magic { found: *b"qx\0\0" }));
         assert_eq!(parse(b"qrte\x09"), Err(Violation::Version { found: 9, agreed: 1 }));
         assert_eq!(parse(b"qrte\x01\x09"), Err(Violation::Kind { found: 9 }));
-        assert_eq!(parse(b"qrte\x01\x03"), Err(Violation::Kind { found: 3 }), "not in version 1");
-        assert_eq!(parse_as(2, b"qrte\x02\x03"), Ok(Some(Kind::Bulk)));
+        assert_eq!(parse(b"qrte\x01\x03"), Ok(Some(Kind::Bulk)));
         assert_eq!(parse_as(2, b"qrte\x01\x00"), Err(Violation::Version { found: 1, agreed: 2 }));
     }
 

@@ -43,7 +43,6 @@ use crate::{
     protocol::{
         framing::{ENVELOPE, Kind, Packer, Parser, Violation, envelope, hello},
         stream_io::{self, PIECES},
-        version::ANSWERS_SINCE,
     },
     rpc::forward::{self, ResetOnDrop, status},
     state::Shared,
@@ -239,12 +238,9 @@ impl<'a> InFlight<'a> {
         let Ok((number, answer)) = done else { return };
         self.awaited.remove(&number);
         let limits = &self.shared.limits;
-        let own_stream = self.link.version >= ANSWERS_SINCE;
-        let longest =
-            if own_stream { limits.answer_bytes } else { limits.answer_bytes.min(limits.forward_bytes) };
-        let (answer, held) = forward::reserve(self.shared, answer, longest);
+        let (answer, held) = forward::reserve(self.shared, answer, limits.answer_bytes);
         let (status, body) = forward::outcome(answer);
-        if !own_stream || held.is_none() {
+        if held.is_none() {
             self.answers.frame(GroupId(number), &[status], &body);
             return;
         }

@@ -23,7 +23,6 @@ use crate::{
         code::Code,
         framing::{ENVELOPE, Kind, Parser, Violation, envelope, hello},
         stream_io::{self, PIECES},
-        version::CALLS_SINCE,
     },
     rpc::calls,
     state::Shared,
@@ -68,7 +67,7 @@ pub(crate) async fn call(
     let longest = shared.limits.answer_bytes;
     let too_long = || unknown(format!("the response is longer than {longest} bytes"));
     let too_late = || unknown(format!("no response within {:?}", shared.limits.forward_timeout));
-    if link.version >= CALLS_SINCE && request.len() <= MAX_CALL_BYTES {
+    if request.len() <= MAX_CALL_BYTES {
         match link.calls.call(group, request.clone(), until).await {
             Ok(answer) => return read_answer(to, answer),
             Err(CallError::TooLong) => return Err(too_long()),

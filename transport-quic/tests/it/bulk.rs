@@ -11,8 +11,8 @@ use tokio::{
 };
 
 use crate::common::{
-    Cluster, GROUP, Node, REFUSING, SILENT, append, eventually, heartbeat, raw_client_that_speaks,
-    raw_connection, within,
+    Cluster, GROUP, Node, REFUSING, SILENT, append, eventually, greeted_connection, heartbeat, raw_client,
+    within,
 };
 
 const WINDOW: u32 = 64 << 10;
@@ -159,12 +159,12 @@ async fn resets_streams_beyond_the_limit() {
     let cluster = Cluster::of(1);
     let a = cluster.start_with(1, |options| options.limits.bulk_streams = 2);
     let issued = cluster.ca.issue(NodeId(3)).unwrap();
-    let client = raw_client_that_speaks(&[b"quorate/2"], &cluster.ca, Some(&issued));
-    let connection = raw_connection(&cluster, &client, &a).await;
+    let client = raw_client(&cluster.ca, Some(&issued));
+    let connection = greeted_connection(&cluster, &client, &a).await;
     let mut held = Vec::new();
     for n in 1..=3 {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
-        send.write_all(&[b"qrte\x02\x03", &7_u64.to_le_bytes()[..]].concat()).await.unwrap();
+        send.write_all(&[b"qrte\x06\x03", &7_u64.to_le_bytes()[..]].concat()).await.unwrap();
         let mut status = [9];
         let answer = within("it is answered", recv.read_exact(&mut status)).await;
         if n < 3 {

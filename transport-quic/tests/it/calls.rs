@@ -7,8 +7,8 @@ use quorate_core::{GroupId, NodeId};
 use quorate_runtime_tokio::{ForwardError, Transport as _};
 
 use crate::common::{
-    BUSY, Cluster, GROUP, Node, REFUSING, SILENT, WORDY, assert_closed, eventually, logged,
-    raw_client_that_speaks, raw_connection, within,
+    BUSY, Cluster, GROUP, Node, REFUSING, SILENT, WORDY, assert_closed, eventually, greeted_connection,
+    logged, raw_client, within,
 };
 
 const ASK: u8 = 0;
@@ -22,23 +22,18 @@ struct Scene {
 }
 
 impl Scene {
-    /// As a node of the release before long answers had streams of their own.
     async fn set(change: impl FnOnce(&mut quorate_transport_quic::Limits)) -> Self {
-        Self::that_speaks(b"quorate/3", change).await
-    }
-
-    async fn that_speaks(protocol: &[u8], change: impl FnOnce(&mut quorate_transport_quic::Limits)) -> Self {
         let cluster = Cluster::of(1);
         let node = cluster.start_with(1, |options| change(&mut options.limits));
         let issued = cluster.ca.issue(NodeId(3)).unwrap();
-        let client = raw_client_that_speaks(&[protocol], &cluster.ca, Some(&issued));
-        let connection = raw_connection(&cluster, &client, &node).await;
+        let client = raw_client(&cluster.ca, Some(&issued));
+        let connection = greeted_connection(&cluster, &client, &node).await;
         Self { node, connection, _client: client }
     }
 
     async fn open(&self) -> (SendStream, RecvStream) {
         let (mut send, recv) = self.connection.open_bi().await.unwrap();
-        send.write_all(b"qrte\x03\x04").await.unwrap();
+        send.write_all(b"qrte\x06\x04").await.unwrap();
         (send, recv)
     }
 }
@@ -81,12 +76,12 @@ async fn responses_do_not_wait_for_earlier_requests() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_long_response_blocks_no_other() {
-    let scene = Scene::that_speaks(b"quorate/4", |_| {}).await;
+    let scene = Scene::set(|_| {}).await;
     let (mut send, mut recv) = scene.connection.open_bi().await.unwrap();
-    let asked = [b"qrte\x04\x04".to_vec(), call(WORDY, 1, ASK, b"x"), call(GROUP, 2, ASK, b"abc")].concat();
+    let asked = [b"qrte\x06\x04".to_vec(), call(WORDY, 1, ASK, b"x"), call(GROUP, 2, ASK, b"abc")].concat();
     send.write_all(&asked).await.unwrap();
     assert_eq!(answer(&mut recv).await, (2, 0, "cba".into()));
-    let expected = [b"qrte\x04\x05".to_vec(), frame(GroupId(1), &vec![0; 100_001])].concat();
+    let expected = [b"qrte\x06\x05".to_vec(), frame(GroupId(1), &vec![0; 100_001])].concat();
     // The node may have something to say as well.
     loop {
         let mut stream = within("it comes", scene.connection.accept_uni()).await.unwrap();
@@ -146,7 +141,7 @@ async fn skips_an_oversized_response_and_reads_the_next() {
     let ask = || tokio::spawn(scene.node.transport.forward(GROUP, NodeId(3), "x".into()));
     let asked = ask();
     let (mut send, mut recv) = within("it asks", scene.connection.accept_bi()).await.unwrap();
-    is_read(&mut recv, b"qrte\x03\x04").await;
+    is_read(&mut recv, b"qrte\x06\x04").await;
     is_read(&mut recv, &call(GROUP, 0, ASK, b"x")).await;
 
     // Its beginning is enough.

@@ -198,7 +198,24 @@ impl Inbox {
     }
 }
 
+/// A handshake that admits every peer.
+struct Welcoming;
+
+impl quorate_runtime_tokio::Handshake for Welcoming {
+    fn greeting(&self, _: NodeId) -> BoxFuture<Result<Bytes, quorate_core::StateError>> {
+        Box::pin(async { Ok(Bytes::new()) })
+    }
+
+    fn admit(&self, _: NodeId, _: Bytes) -> BoxFuture<Result<(), quorate_core::StateError>> {
+        Box::pin(async { Ok(()) })
+    }
+}
+
 impl Inbound for Inbox {
+    fn handshake(&self) -> Option<Arc<dyn quorate_runtime_tokio::Handshake>> {
+        Some(Arc::new(Welcoming))
+    }
+
     fn receive(&self, group: GroupId, from: NodeId, message: Message) {
         if group == STALLING {
             tokio::task::block_in_place(|| {
@@ -398,12 +415,15 @@ pub(crate) async fn warned(parts: &[&str]) -> String {
 
 // Quinn without any of ours around it.
 
-/// A bare client with the given certificate, which speaks transport version 1.
-pub(crate) fn raw_client(ca: &Ca, shows: Option<&Issued>) -> quinn::Endpoint {
-    raw_client_that_speaks(&[b"quorate"], ca, shows)
-}
+/// The ALPN name of the current transport version.
+pub(crate) const PROTOCOL: &[u8] = b"quorate/6";
 
 /// A bare client with the given certificate.
+pub(crate) fn raw_client(ca: &Ca, shows: Option<&Issued>) -> quinn::Endpoint {
+    raw_client_that_speaks(&[PROTOCOL], ca, shows)
+}
+
+/// A bare client that offers these protocols.
 pub(crate) fn raw_client_that_speaks(
     protocols: &[&[u8]],
     ca: &Ca,
@@ -433,7 +453,7 @@ pub(crate) fn raw_server(listen: SocketAddr, shows: &Issued) -> quinn::Endpoint 
         .with_no_client_auth()
         .with_single_cert(chain(shows), key(shows))
         .unwrap();
-    tls.alpn_protocols = vec![b"quorate".to_vec()];
+    tls.alpn_protocols = vec![PROTOCOL.to_vec()];
     let config = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls).unwrap()));
     quinn::Endpoint::server(config, listen).unwrap()
 }
@@ -446,6 +466,22 @@ pub(crate) async fn raw_connection(
 ) -> quinn::Connection {
     let connecting = client.connect(node.address(), &node_name(cluster.id, node.id)).unwrap();
     within("a client connects", connecting).await.expect("the node's certificate is in order")
+}
+
+/// A connection of a bare client that has exchanged greetings with the node.
+pub(crate) async fn greeted_connection(
+    cluster: &Cluster,
+    client: &quinn::Endpoint,
+    node: &Node,
+) -> quinn::Connection {
+    let connection = raw_connection(cluster, client, node).await;
+    let mut greeting = connection.open_uni().await.unwrap();
+    greeting.write_all(b"qrte\x06\x06").await.unwrap();
+    greeting.finish().unwrap();
+
+    let mut greeting = within("the node greets", connection.accept_uni()).await.unwrap();
+    greeting.read_to_end(1 << 16).await.unwrap();
+    connection
 }
 
 /// Checks that the node closes a bare client's connection, and warns of it with this reason.
@@ -493,5 +529,5 @@ pub(crate) fn raw_client_with_altered(
     let key = provider().key_provider.load_private_key(key(issued)).unwrap();
     let shows = SingleCertAndKey::from(CertifiedKey::new(vec![der.into()], key));
     let tls = trusting(ca.certificate()).with_client_cert_resolver(Arc::new(shows));
-    client_endpoint(&[b"quorate"], tls)
+    client_endpoint(&[PROTOCOL], tls)
 }

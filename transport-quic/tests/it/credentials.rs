@@ -185,7 +185,7 @@ async fn a_client_certificate_cannot_act_as_a_peer() {
     let (certificate, key) = authority.issue("127.0.0.1", &[ClientAuth]);
     let tls = trusting(&authority.0.pem());
     let tls = tls.with_client_auth_cert(vec![certificate.der().clone()], key.into()).unwrap();
-    for (protocol, refusals) in [(&b"quorate-call/1"[..], 1), (b"quorate/5", 2)] {
+    for (protocol, refusals) in [(&b"quorate-call/1"[..], 1), (crate::common::PROTOCOL, 2)] {
         let client = client_endpoint(&[protocol], tls.clone());
         let _connection = client.connect(port.local_addr(), "127.0.0.1").unwrap().await;
         let from = format!("from={}", client.local_addr().unwrap());

@@ -4,10 +4,11 @@ use std::net::{Ipv4Addr, UdpSocket};
 
 use quinn::Connection;
 use quorate_core::{NodeId, wire};
+use quorate_transport_quic::TRANSPORT_VERSION;
 
 use crate::common::{
-    Cluster, Node, append, assert_closed, eventually, heartbeat, logged, rand, raw_client,
-    raw_client_that_speaks, raw_connection, warned, within,
+    Cluster, Node, append, assert_closed, eventually, greeted_connection, heartbeat, logged, rand,
+    raw_client, raw_connection, warned, within,
 };
 
 /// Nodes 1 and 2, and whoever pretends to be node 3, with its certificate.
@@ -29,7 +30,7 @@ impl Scene {
     }
 
     async fn connect(&self) -> Connection {
-        raw_connection(&self.cluster, &self.hostile, &self.a).await
+        greeted_connection(&self.cluster, &self.hostile, &self.a).await
     }
 
     /// Sends `bytes` on a one-way stream, ends it if asked to; must be refused with `code`, with `why` in the log, and node 1
@@ -54,8 +55,8 @@ impl Scene {
     }
 }
 
-fn hello(version: u8, kind: u8) -> Vec<u8> {
-    [b"qrte", &[version, kind][..]].concat()
+fn hello(kind: u8) -> Vec<u8> {
+    [b"qrte", &[TRANSPORT_VERSION, kind][..]].concat()
 }
 
 fn frame(body: &[u8]) -> Vec<u8> {
@@ -69,24 +70,24 @@ fn heartbeat_frame() -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_invalid_stream_headers() {
     let scene = Scene::set().await;
-    let mut unknown = hello(9, 0);
+    let mut unknown = b"qrte\x09\x00".to_vec();
     unknown.extend(heartbeat_frame());
-    scene.refuses(&unknown, false, 5, "a stream of transport version 9 on a connection of version 1").await;
+    scene.refuses(&unknown, false, 5, "a stream of transport version 9 on a connection of version 6").await;
     scene.refuses(b"GET / HTTP/1.1\r\n\r\n", true, 4, "a stream begins with").await;
-    scene.refuses(&hello(1, 77), false, 4, "kind 77").await;
-    scene.refuses(&hello(1, 2), false, 4, "kind 2").await;
+    scene.refuses(&hello(77), false, 4, "kind 77").await;
+    scene.refuses(&hello(2), false, 4, "kind 2").await;
     assert_eq!(scene.a.peer(NodeId(3)).violations, 4);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_malformed_frames() {
     let scene = Scene::set().await;
-    let cut = [hello(1, 0), heartbeat_frame()].concat();
+    let cut = [hello(0), heartbeat_frame()].concat();
     scene.refuses(&cut[..cut.len() - 3], true, 6, "3 bytes early").await;
-    scene.refuses(&hello(1, 0)[..5], true, 6, "ends inside its hello, 1 bytes early").await;
-    let two_gib = [hello(1, 1), (2_u32 << 30).to_le_bytes().to_vec(), vec![0; 1000]].concat();
+    scene.refuses(&hello(0)[..5], true, 6, "ends inside its hello, 1 bytes early").await;
+    let two_gib = [hello(1), (2_u32 << 30).to_le_bytes().to_vec(), vec![0; 1000]].concat();
     scene.refuses(&two_gib, false, 6, "a frame of 2147483648 bytes is announced").await;
-    let short = [hello(1, 0), 3_u32.to_le_bytes().to_vec()].concat();
+    let short = [hello(0), 3_u32.to_le_bytes().to_vec()].concat();
     scene.refuses(&short, false, 6, "a frame of 3 bytes is announced").await;
 }
 
@@ -94,25 +95,25 @@ async fn rejects_malformed_frames() {
 async fn rejects_malformed_messages() {
     let scene = Scene::set().await;
     let garbage: Vec<u8> = (0..997_u32).map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes()[0]).collect();
-    scene.refuses(&[hello(1, 0), frame(&garbage)].concat(), false, 7, "a message that can't be read").await;
+    scene.refuses(&[hello(0), frame(&garbage)].concat(), false, 7, "a message that can't be read").await;
     let mut newer = wire::encode(&heartbeat(1)).into_bytes().to_vec();
     newer[0] = 9;
-    scene.refuses(&[hello(1, 0), frame(&newer)].concat(), false, 7, "unknown wire version 9").await;
+    scene.refuses(&[hello(0), frame(&newer)].concat(), false, 7, "unknown wire version 9").await;
     let mut damaged = wire::encode(&append(1, 100)).into_bytes().to_vec();
     let len = damaged.len();
     damaged[len - 104] ^= 0xff;
-    scene.refuses(&[hello(1, 1), frame(&damaged)].concat(), false, 7, "entries").await;
-    scene.refuses(&[hello(1, 0), frame(&[])].concat(), false, 7, "a message that can't be read").await;
+    scene.refuses(&[hello(1), frame(&damaged)].concat(), false, 7, "entries").await;
+    scene.refuses(&[hello(0), frame(&[])].concat(), false, 7, "a message that can't be read").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_malformed_requests() {
     for (bytes, code, why) in [
-        ([hello(1, 0), frame(b"x")].concat(), 4, "kind 0"),
-        ([hello(1, 2), frame(b"x"), frame(b"y")].concat(), 6, "follow a forwarded request"),
-        ([hello(1, 2), (2_u32 << 30).to_le_bytes().to_vec()].concat(), 6, "a frame of 2147483648 bytes"),
-        ([hello(1, 2), frame(b"abc")[..13].to_vec()].concat(), 6, "2 bytes early"),
-        (hello(1, 2)[..4].to_vec(), 6, "ends inside its hello, 2 bytes early"),
+        ([hello(0), frame(b"x")].concat(), 4, "kind 0"),
+        ([hello(2), frame(b"x"), frame(b"y")].concat(), 6, "follow a forwarded request"),
+        ([hello(2), (2_u32 << 30).to_le_bytes().to_vec()].concat(), 6, "a frame of 2147483648 bytes"),
+        ([hello(2), frame(b"abc")[..13].to_vec()].concat(), 6, "2 bytes early"),
+        (hello(2)[..4].to_vec(), 6, "ends inside its hello, 2 bytes early"),
     ] {
         let scene = Scene::set().await;
         let connection = scene.connect().await;
@@ -159,13 +160,10 @@ async fn noise_on_the_port_is_harmless() {
 
 #[tokio::test]
 async fn a_missing_or_oversized_greeting_is_refused() {
-    let mut scene = Scene::set().await;
-    let issued = scene.cluster.ca.issue(NodeId(3)).unwrap();
-    scene.hostile = raw_client_that_speaks(&[b"quorate/5"], &scene.cluster.ca, Some(&issued));
-    for (bytes, why) in
-        [(hello(5, 0), "not a greeting"), ([hello(5, 6), vec![0; 65_537]].concat(), "longer than")]
+    let scene = Scene::set().await;
+    for (bytes, why) in [(hello(0), "not a greeting"), ([hello(6), vec![0; 65_537]].concat(), "longer than")]
     {
-        let connection = scene.connect().await;
+        let connection = raw_connection(&scene.cluster, &scene.hostile, &scene.a).await;
         let mut stream = connection.open_uni().await.unwrap();
         let _refused = (stream.write_all(&bytes).await, stream.finish());
         let closed = within("the connection is closed", connection.closed()).await.to_string();

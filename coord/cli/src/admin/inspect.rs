@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use quorate::backup::is_application;
-use quorate_coord_api::pb::{command::ForcedRecovery, messaging::ExecuteRequest};
-use quorate_coord_machine::{Command, SNAPSHOT_FORMAT};
+use quorate_coord_api::pb::command::ForcedRecovery;
+use quorate_coord_machine::Command;
 use quorate_coord_server::node::cluster_id;
 use quorate_core::{EntryKind, Index, Load, LoadId, Loaded, LogId, LogReader as _, Membership, Run};
 use quorate_storage_redb::{
@@ -69,12 +69,7 @@ pub(crate) fn run(args: &Args) -> Result {
             return print_application_backup(path, reader, *json);
         }
         let backup = Backup::check(path)?;
-        // Queues and streams are at the end of a snapshot, and only in the later formats.
-        let messaging = if backup.head.format > SNAPSHOT_FORMAT {
-            Summary::of(&backup_file::machine(backup_file::open(path)?).context(path.display())?)
-        } else {
-            Summary::default()
-        };
+        let messaging = Summary::of(&backup_file::machine(backup_file::open(path)?).context(path.display())?);
         if *json {
             return client::print_json(&messaging.add_to(backup.json(path)));
         }
@@ -186,10 +181,12 @@ impl<'a> Group<'a> {
             let loaded = reader.load(self.store.group, &load).map_err(|error| error.to_string())?;
             let Loaded::Entries(runs) = loaded else { return Ok(()) };
             for entry in runs.iter().flat_map(Run::entries).filter(|entry| entry.kind == EntryKind::Command) {
-                if let Some(request) = ExecuteRequest::from_command(entry.payload.clone()) {
-                    self.messaging.count(request);
-                } else if let Ok(Command::Recovered(recovery)) = Command::decode(entry.payload) {
-                    self.recoveries.push((Some(entry.id), recovery));
+                match Command::decode(entry.payload) {
+                    Ok(Command::Messaging(command)) => {
+                        self.messaging.count(command.request.unwrap_or_default());
+                    }
+                    Ok(Command::Recovered(recovery)) => self.recoveries.push((Some(entry.id), recovery)),
+                    Ok(_) | Err(_) => {}
                 }
             }
             match runs.last() {

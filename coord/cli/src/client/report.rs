@@ -4,7 +4,7 @@ use quorate_coord_api::pb::etcdserverpb::{StatusRequest, StatusResponse};
 use quorate_coord_client::Call;
 use quorate_coord_server::{
     contacts,
-    doctor::{BackupState, MessageSpace, Releases},
+    doctor::{BackupState, MessageSpace, read_release},
     expiry::{Expiries, Purpose},
 };
 use tonic::{Request, Response, Status, transport::Channel};
@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status, transport::Channel};
 pub(crate) struct Report {
     pub(super) status: StatusResponse,
     pub(super) contacts: Option<Vec<u64>>,
-    pub(super) releases: Releases,
+    pub(super) release: Option<String>,
     pub(super) message_space: Option<MessageSpace>,
     pub(super) backups: Option<BackupState>,
     pub(super) archive: Option<BackupState>,
@@ -22,13 +22,6 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// Returns the node's release. If it is too old to tell, one of the `others` may know.
-    pub(super) fn release<'a>(&'a self, others: &[&'a Self]) -> Option<&'a str> {
-        let id = self.sender();
-        let mut peers = others.iter().filter(|other| other.cluster() == self.cluster());
-        self.releases.of(id).or_else(|| peers.find_map(|peer| peer.releases.of(id)))
-    }
-
     pub(super) fn cluster(&self) -> u64 {
         self.status.header.unwrap_or_default().cluster_id
     }
@@ -65,12 +58,11 @@ impl Call for ReportRequest {
         let backups = BackupState::read(BackupState::SCHEDULE, response.metadata());
         let archive = BackupState::read(BackupState::ARCHIVE, response.metadata());
         let expiries = Expiries::read(response.metadata());
-        let sender = response.get_ref().header.unwrap_or_default().member_id;
-        let releases = Releases::read(sender, response.metadata());
+        let release = read_release(response.metadata());
         Ok(response.map(|status| Report {
             status,
             contacts,
-            releases,
+            release,
             message_space,
             backups,
             archive,

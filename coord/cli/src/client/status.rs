@@ -11,8 +11,7 @@ use super::{
 use crate::{Failure, Result};
 
 const STATUS: &str = "\
-RELEASE is the version of quorate. It is unknown for etcd, and for 0.1.0 and 0.1.1
-unless a member with 0.1.3 or later is queried too.
+RELEASE is the version of quorate. It is unknown for etcd.
 Exits with 1 if none of the endpoints answered.
 
 Examples:
@@ -50,12 +49,7 @@ impl StatusCommand {
     }
 }
 
-fn reports(answers: &[Answer]) -> Vec<&Report> {
-    answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).collect()
-}
-
 fn status_table(answers: &[Answer]) -> String {
-    let reports = reports(answers);
     let head =
         ["ENDPOINT", "ID", "LEADER", "TERM", "INDEX", "APPLIED", "DB SIZE", "ETCD API", "RELEASE", "ERROR"];
     let mut rows = vec![head.map(str::to_owned)];
@@ -76,7 +70,7 @@ fn status_table(answers: &[Answer]) -> String {
                 status.raft_applied_index.to_string(),
                 size(status.db_size),
                 status.version.clone(),
-                report.release(&reports).unwrap_or("unknown").to_owned(),
+                report.release.as_deref().unwrap_or("unknown").to_owned(),
                 status.errors.join("; "),
             ]
         }
@@ -91,13 +85,12 @@ fn status_table(answers: &[Answer]) -> String {
 }
 
 fn status_json(answers: &[Answer]) -> Value {
-    let reports = reports(answers);
     let nodes = answers.iter().map(|(endpoint, answer)| match answer {
         Ok(report @ Report { status, .. }) => json!({
             "endpoint": endpoint.to_string(),
             "header": output::header_json(status.header.as_ref()),
             "version": status.version,
-            "release": report.release(&reports),
+            "release": report.release,
             "leader": status.leader.to_string(),
             "raft_term": status.raft_term,
             "raft_index": status.raft_index,

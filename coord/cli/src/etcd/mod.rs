@@ -120,7 +120,7 @@ fn translate(command_line: Settings, variables: &Variables) -> Result<Plan> {
 }
 
 fn default_data_dir(settings: &Settings, name: &str) -> PathBuf {
-    // Up to 0.1.2, quotes around the name became part of the directory's name.
+    // If a directory has the name with its quotes, its node must not start empty elsewhere.
     let literal = PathBuf::from(format!("{}.etcd", settings.written("name").unwrap_or(name)));
     if values::is_in_use(&literal) { literal } else { format!("{name}.etcd").into() }
 }

@@ -1,6 +1,6 @@
 //! Task queues, event streams, and transactions that combine them with keys and locks.
 //!
-//! These need quorate. etcd and older releases refuse every request with [`Code::Unimplemented`].
+//! These need quorate. etcd refuses every request with [`Code::Unimplemented`].
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -32,7 +32,6 @@
 //! | `ResourceExhausted` | The message quota or another limit is reached |
 //! | `PermissionDenied` | The user lacks access |
 //! | `InvalidArgument` | A name, setting, message or receipt is invalid |
-//! | `FailedPrecondition` | Not all members have been upgraded |
 //!
 //! [`Code::Unimplemented`]: tonic::Code::Unimplemented
 //! [`Client::run`]: super::Client::run

@@ -10,7 +10,7 @@ use super::{
     Delivery, Message, Peeked, Receive,
     request::{Retry, malformed, seconds, system_time},
 };
-use crate::{Client, Error, Result};
+use crate::{Client, Result};
 
 impl Client {
     /// Returns a handle to a queue, without sending a request.
@@ -66,14 +66,8 @@ impl Queue {
     }
 
     async fn configure(&self, action: fn(pb::QueueChange) -> Action, settings: QueueSettings) -> Result<()> {
-        let has_limit = settings.0.max_bytes() > 0;
         self.write(action(pb::QueueChange { settings: Some(settings.0), ..pb::QueueChange::default() }))
             .await?;
-        // An older release ignores a setting that it does not know.
-        if has_limit && self.info().await.is_ok_and(|info| info.max_bytes.is_none()) {
-            let message = "the queue has no size limit, because the server runs an older release".into();
-            return Err(Error::Refused { code: tonic::Code::Unimplemented, message });
-        }
         Ok(())
     }
 

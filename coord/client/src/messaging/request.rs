@@ -30,8 +30,7 @@ impl Client {
     ) -> Result<R::Answer> {
         self.nodes.ask(request, retry == Retry::Always, limit).await.map_err(|error| match error {
             Error::Refused { code: code @ Code::Unimplemented, .. } => {
-                let message =
-                    "the server has no queues or streams: it is etcd or an older release of quorate";
+                let message = "the server has no queues or streams: it may be etcd";
                 Error::Refused { code, message: message.into() }
             }
             error => error,

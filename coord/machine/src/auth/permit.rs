@@ -223,6 +223,8 @@ impl Machine {
             {
                 self.is_user(author)
             }
+            // Each operation is authorized when it runs, because its outcome is part of the reply.
+            Command::Messaging(_) => Ok(()),
             Command::Alarm(_)
             | Command::Compact(_)
             | Command::Members(_)

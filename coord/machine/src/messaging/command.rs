@@ -1,74 +1,63 @@
 //! Transactions across keys, queues and streams: their log entries, execution and replies.
 
-use bytes::Bytes;
-use prost::Message as _;
-use quorate_coord_api::{
-    REVISED_MESSAGING_FORMAT,
-    pb::{
-        command::Author,
-        etcdserverpb::{PutResponse, TxnRequest, TxnResponse},
-        messaging::{
-            ExecuteRequest, ExecuteResponse, MessagingCommand, Operation, Outcome, StreamOperation,
-            failure::Code, operation::Target, stream_operation::Action,
-        },
-        mvccpb::KeyValue,
+use quorate_coord_api::pb::{
+    command::Author,
+    etcdserverpb::{TxnRequest, TxnResponse},
+    messaging::{
+        ExecuteRequest, ExecuteResponse, MessagingCommand, Operation, Outcome, StreamOperation,
+        failure::Code, operation::Target, stream_operation::Action,
     },
 };
 
 use super::{Moment, Scope};
-use crate::{Command, KvError, LOSSLESS_MESSAGING, Machine, Reply, Response, read::header, txn::Path};
-
-/// Returns the reply that carries `response`.
-///
-/// [`Response`] is exhaustive, so it cannot gain a variant, and released nodes expect this form when they forward a
-/// command. Only this function and the conversion below know it.
-fn wrap(response: &ExecuteResponse) -> Response {
-    let prev_kv = Some(KeyValue { value: response.encode_to_vec().into(), ..KeyValue::default() });
-    Response::Put(PutResponse { header: None, prev_kv })
-}
+use crate::{Command, KvError, Machine, Reply, Response, legacy::Rules, read::header, txn::Path};
 
 /// Extracts the response to a messaging command. Fails if the whole request was refused.
 impl TryFrom<Reply> for ExecuteResponse {
     type Error = KvError;
 
     fn try_from(reply: Reply) -> Result<Self, KvError> {
-        let response = match reply.result? {
-            Response::Put(PutResponse { header: None, prev_kv: Some(wrapped) }) => {
-                Self::decode(wrapped.value).ok()
-            }
-            _ => None,
-        };
-        response.ok_or_else(|| KvError::BadCommand("the reply is not that of a messaging command".into()))
+        match reply.result? {
+            Response::Messaging(response) => Ok(response),
+            _ => Err(KvError::BadCommand("the reply is not that of a messaging command".into())),
+        }
     }
 }
 
 impl Machine {
-    pub(crate) fn apply_messaging(&mut self, payload: Bytes, needs_reply: bool) -> Result<Response, KvError> {
-        let command = MessagingCommand::decode(payload)
-            .map_err(|_| KvError::BadCommand("a messaging command is malformed".into()))?;
+    pub(crate) fn apply_messaging(
+        &mut self,
+        author: Option<&Author>,
+        command: MessagingCommand,
+        needs_reply: bool,
+    ) -> Result<Response, KvError> {
         if command.expires_streams {
             self.alarms.admit(&Command::Txn(TxnRequest::default()))?;
             self.messaging.streams.expire(command.time_ms, &mut self.garbage);
-            if self.moment().is_lossless {
+            if self.rules().keeps_idempotency_keys() {
                 self.messaging.streams.expire_keys(command.time_ms);
             }
             return Ok(Response::Ticked);
         }
-        let Some(mut response) = self.transact(command, needs_reply)? else { return Ok(Response::TooLong) };
+
+        let anonymous = Author::default();
+        let Some(mut response) = self.transact(author.unwrap_or(&anonymous), command, needs_reply)? else {
+            return Ok(Response::TooLong);
+        };
         response.header = Some(header(self.revision()));
-        Ok(if needs_reply { wrap(&response) } else { Response::Ticked })
+        Ok(Response::Messaging(response))
     }
 
     /// Returns `None` if the request took effect, but its reads of keys are too large to return.
     fn transact(
         &mut self,
+        author: &Author,
         command: MessagingCommand,
         needs_reply: bool,
     ) -> Result<Option<ExecuteResponse>, KvError> {
-        let author = command.author.unwrap_or_default();
         let request = command.request.unwrap_or_default();
         let keys = request.keys.clone().unwrap_or_default();
-        self.authorize(&author, &keys)?;
+        self.authorize(author, &keys)?;
         self.alarms.admit(&Command::Txn(keys.clone()))?;
         let path = Path::find(&self.store, &self.leases, &keys)?;
         let mut response = ExecuteResponse { succeeded: path.succeeded(), ..ExecuteResponse::default() };
@@ -76,7 +65,8 @@ impl Machine {
             // A single operation that fails has changed nothing.
             let may_abort = !request.independent || request.refuse_whole;
             let before = (may_abort && request.operations.len() > 1).then(|| self.messaging.clone());
-            let mut scope = Scope::new(&self.auth, &author, self.moment(), command.time_ms);
+            let at = Moment { clock: self.now(), rules: self.rules() };
+            let mut scope = Scope::new(&self.auth, author, at, command.time_ms);
             if command.allowance_bytes > 0 {
                 scope.allowance_bytes = command.allowance_bytes;
             }
@@ -111,12 +101,9 @@ impl Machine {
         self.may_txn(author, keys)
     }
 
+    /// Returns the moment of a read. Only stored entries have other rules.
     pub(crate) const fn moment(&self) -> Moment {
-        Moment {
-            clock: self.now(),
-            is_revised: self.version() >= REVISED_MESSAGING_FORMAT,
-            is_lossless: self.version() >= LOSSLESS_MESSAGING,
-        }
+        Moment { clock: self.now(), rules: Rules::CURRENT }
     }
 }
 

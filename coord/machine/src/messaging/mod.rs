@@ -24,7 +24,7 @@ pub(super) use payload::Payload;
 pub use query::Rehearsal;
 pub(super) use scope::{Kind, Moment, Scope};
 
-/// All state that requires cluster version 3. Cloning takes constant time.
+/// Queues, streams and access keys. Cloning takes constant time.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(super) struct Messaging {
     queues: Queues,
@@ -33,11 +33,6 @@ pub(super) struct Messaging {
 }
 
 impl Messaging {
-    /// Returns whether there is no state. Snapshots and hashes are then those of version 2.
-    pub(super) fn is_unused(&self) -> bool {
-        *self == Self::default()
-    }
-
     /// Returns what counts against the message quota.
     pub(super) const fn bytes(&self) -> u64 {
         self.queues.bytes() + self.streams.bytes()
@@ -55,11 +50,9 @@ impl Messaging {
 
     /// Hashes a summary that takes constant time to compute.
     pub(super) fn summarize(&self, hasher: &mut Hasher) {
-        if !self.is_unused() {
-            let keys = self.access_keys.len() as u64;
-            for number in [self.queues.bytes(), self.queues.last_sequence(), self.streams.bytes(), keys] {
-                hasher.bytes(&number.to_le_bytes());
-            }
+        let keys = self.access_keys.len() as u64;
+        for number in [self.queues.bytes(), self.queues.last_sequence(), self.streams.bytes(), keys] {
+            hasher.bytes(&number.to_le_bytes());
         }
     }
 

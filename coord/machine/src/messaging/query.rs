@@ -178,8 +178,7 @@ impl Machine {
     #[doc(hidden)]
     pub fn next_stream_expiry(&self) -> Option<u64> {
         let streams = &self.messaging.streams;
-        let keys = streams.next_key_expiry().filter(|_| self.moment().is_lossless);
-        let next = streams.next_expiry().into_iter().chain(keys).min();
+        let next = streams.next_expiry().into_iter().chain(streams.next_key_expiry()).min();
         next.filter(|_| !self.alarms.is_raised(AlarmType::Corrupt))
     }
 

@@ -44,10 +44,7 @@ impl Kind {
 pub(crate) struct Moment {
     /// The replicated clock.
     pub(crate) clock: u64,
-    /// Whether the cluster version is at least 4. Until then, every replica must behave as the release before it.
-    pub(crate) is_revised: bool,
-    /// Whether the cluster version is at least 7. Earlier entries replay by the rules that they were applied with.
-    pub(crate) is_lossless: bool,
+    pub(crate) rules: crate::legacy::Rules,
 }
 
 /// The circumstances of one request. They are equal on all replicas.
@@ -109,7 +106,7 @@ impl<'a> Scope<'a> {
 
     /// Returns whether the caller has the permission to produce only. `kind` is [`Kind::Send`] or [`Kind::Append`].
     pub(crate) fn is_producer(&self, kind: Kind, name: &[u8]) -> bool {
-        self.at.is_revised && self.authorize(Access::Write, kind, name).is_ok()
+        self.at.rules.has_producers() && self.authorize(Access::Write, kind, name).is_ok()
     }
 
     /// Checks a send or an append, which write access as a `producer` or to the `whole` object allows.
@@ -118,10 +115,8 @@ impl<'a> Scope<'a> {
             return Ok(());
         }
         self.authorize(Access::Write, whole, name).map_err(|mut failure| {
-            if self.at.is_revised {
-                let key = producer.key(name);
-                failure.message = format!("{}, or only to {}", failure.message, key.escape_ascii());
-            }
+            let key = producer.key(name);
+            failure.message = format!("{}, or only to {}", failure.message, key.escape_ascii());
             failure
         })
     }

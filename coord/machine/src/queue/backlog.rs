@@ -1,7 +1,7 @@
 //! The messages of one queue, and the order in which they are delivered.
 //!
 //! Ready messages wait in the order of their *positions*. A message's position is its sequence number until it
-//! returns to the queue after a receive. From cluster version 4, it then gets a new one, behind all others.
+//! returns to the queue after a receive. It then gets a new one, behind all others.
 //! In a FIFO queue, positions order only the groups. Within a group, the order is that of the sequence numbers.
 
 use std::{

@@ -90,16 +90,6 @@ pub(super) fn changed(queue: &QueueInfo, change: &QueueChange) -> Result<QueueIn
     })
 }
 
-/// Returns what a change means before cluster version 7, when every queue has a retention period.
-pub(super) fn with_retention(change: &QueueChange) -> Result<QueueChange, Failure> {
-    if change.settings.as_ref().is_some_and(|settings| settings.retention_seconds == Some(0)) {
-        return Err(
-            Code::InvalidSetting.with("a queue needs a retention period until every member is upgraded")
-        );
-    }
-    Ok(QueueChange { sqs_defaults: true, ..change.clone() })
-}
-
 /// Applies changes to labels, and sorts the result by name. A change without a value removes its label.
 fn labels(what: &str, old: &[Label], changes: &[Label], max_value: usize) -> Result<Vec<Label>, Failure> {
     let mut labels = old.to_vec();

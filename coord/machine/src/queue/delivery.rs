@@ -91,7 +91,7 @@ impl Queues {
         let sequence = self.next_sequence();
         let delivery = Delivery { timer: Timer::set(enqueued, delay), ..Delivery::default() };
         self.edit(name, |queue| {
-            queue.totals.sent += u64::from(scope.at.is_revised);
+            queue.totals.sent += u64::from(scope.at.rules.counts_totals());
             queue.backlog.insert(sequence, Message { payload, delivery });
             if let Some(id) = id {
                 queue.deduplication.insert(DeduplicationRecord { id, sequence, enqueued, sent_ms });
@@ -137,7 +137,7 @@ impl Queues {
             let timer = Timer::set(scope.at.clock, seconds);
             self.set_timer(name, sequence, message, timer, scope.at)?;
         }
-        if scope.at.is_revised && !is_retry {
+        if scope.at.rules.counts_totals() && !is_retry {
             self.edit(name, |queue| queue.totals.received += messages.len() as u64)?;
         }
         Ok(messages)
@@ -166,7 +166,7 @@ impl Queues {
         }
         self.end_attempt(name, message.delivery.attempt.id)?;
         self.edit(name, |queue| {
-            queue.totals.acknowledged += u64::from(at.is_revised);
+            queue.totals.acknowledged += u64::from(at.rules.counts_totals());
             queue.backlog.remove(sequence);
         })
     }
@@ -181,14 +181,14 @@ impl Queues {
         let queue = self.get(name)?;
         let at = scope.at;
         let (sequence, mut message) = queue.redeem(&change.receipt, false)?;
-        // From cluster version 4, a timeout that has ended can be set again, unless the FIFO group has moved on.
-        let may_be_late = || at.is_revised && !queue.backlog.has_lost_group(&message);
+        // A timeout that has ended can be set again, unless the FIFO group has moved on.
+        let may_be_late = || at.rules.allows_late_timeouts() && !queue.backlog.has_lost_group(&message);
         if !message.delivery.is_in_flight() && !may_be_late() {
             return Err(Code::NotInFlight.with("the message's visibility timeout has ended"));
         }
         let mut timer = Timer::set(at.clock, seconds);
         let is_moved = timer.is_none() && self.dead_letter_queue(queue, &message).is_some();
-        if at.is_revised && is_moved && !scope.respond_with(message.payload.len()) {
+        if at.rules.bounds_work() && is_moved && !scope.respond_with(message.payload.len()) {
             // The request has copied enough. Ticks move the rest.
             timer = Some(Timer::Running { deadline: at.clock });
         }
@@ -216,14 +216,14 @@ impl Queues {
     pub(super) fn expire(&mut self, name: &str, sequence: u64, at: Moment) -> Result<u64, Failure> {
         let queue = self.get(name)?;
         let target = queue.settings().dead_letter_queue().to_owned();
-        if at.is_lossless && self.queues.get(&*target).is_some() {
+        if at.rules.tracks_expired_messages() && self.queues.get(&*target).is_some() {
             let copied = queue.backlog.get(sequence).map_or(0, |message| message.payload.len());
             self.transfer(name, sequence, &target, name, at)?;
             return Ok(copied);
         }
 
         self.edit(name, |queue| {
-            queue.totals.expired += u64::from(at.is_lossless);
+            queue.totals.expired += u64::from(at.rules.tracks_expired_messages());
             queue.backlog.remove(sequence);
         })?;
         Ok(0)
@@ -245,14 +245,14 @@ impl Queues {
             self.end_attempt(name, attempt.id)?;
             let queue = self.get(name)?;
             if let Some(target) = self.dead_letter_queue(queue, &message).map(str::to_owned) {
-                if at.is_revised {
+                if at.rules.tracks_receives() {
                     // A receive with a timeout of 0 has not stored its count yet.
                     self.replace(name, sequence, message)?;
                 }
                 return self.transfer(name, sequence, &target, name, at);
             }
             // It goes behind the messages that are waiting, so that a job that keeps failing cannot starve them.
-            if at.is_revised && message.delivery.receives > 0 {
+            if at.rules.tracks_receives() && message.delivery.receives > 0 {
                 message.delivery.position = self.next_sequence();
             }
         }
@@ -286,7 +286,7 @@ impl Queues {
         let message = Message { payload: Payload::store(&stored), delivery };
         let sequence = self.next_sequence();
         self.edit(to, |queue| {
-            queue.totals.sent += u64::from(at.is_revised);
+            queue.totals.sent += u64::from(at.rules.counts_totals());
             queue.backlog.insert(sequence, message);
         })
     }

@@ -69,7 +69,6 @@ struct Queue {
     definition_bytes: u64,
     backlog: Backlog,
     deduplication: Deduplication,
-    /// Counted from cluster version 4.
     totals: QueueTotals,
 }
 
@@ -104,12 +103,12 @@ impl Queue {
         }
     }
 
-    /// Deletes all messages and, from cluster version 4, the deduplication ids.
+    /// Deletes all messages and the deduplication ids.
     fn purge(&mut self, scope: &Scope<'_>) {
         let garbage = &mut scope.garbage.borrow_mut();
         self.backlog.discard(garbage);
         self.backlog = Backlog::new(check::is_fifo(&self.definition.name));
-        if scope.at.is_revised {
+        if scope.at.rules.purges_deduplication() {
             self.deduplication.discard(garbage);
             self.deduplication = Deduplication::default();
         }
@@ -208,14 +207,12 @@ impl Queues {
         let name = &*operation.queue;
         let mut result = QueueResult::default();
         match &operation.action {
-            Some(Action::Create(change)) if !scope.at.is_lossless => {
-                self.create(name, &check::with_retention(change)?, scope)?;
+            Some(Action::Create(change)) => {
+                self.create(name, &scope.at.rules.queue_change(change)?, scope)?;
             }
-            Some(Action::Update(change)) if !scope.at.is_lossless => {
-                self.update(name, &check::with_retention(change)?, scope)?;
+            Some(Action::Update(change)) => {
+                self.update(name, &scope.at.rules.queue_change(change)?, scope)?;
             }
-            Some(Action::Create(change)) => self.create(name, change, scope)?,
-            Some(Action::Update(change)) => self.update(name, change, scope)?,
             Some(Action::Remove(_)) => {
                 self.edit(name, |queue| queue.purge(scope))?;
                 self.bytes -= self.get(name)?.bytes();

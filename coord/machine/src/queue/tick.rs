@@ -8,7 +8,7 @@ use std::sync::Arc;
 use quorate_coord_api::pb::messaging::Failure;
 
 use super::{Queue, Queues, timer::certainly_after};
-use crate::{Ticker, messaging::Moment};
+use crate::{Ticker, legacy::Rules, messaging::Moment};
 
 /// The interval between ticks while timers wait to start or end in quick succession. A timer is late by at most
 /// four of these.
@@ -23,8 +23,6 @@ const AT_ONCE_MS: u64 = 1;
 /// The limit on the timers and expiries that one tick handles, so that it does not delay other commands. The
 /// rest wait for the next tick.
 const MAX_STEPS: u64 = 1000;
-/// The same limit before cluster version 4.
-const MAX_STEPS_UNREVISED: u64 = 50_000;
 
 /// Moving a dead letter counts as one more step for each this many bytes.
 const BYTES_PER_STEP: u64 = 4096;
@@ -40,13 +38,12 @@ impl Queues {
     /// Returns how long after `at` the next tick is needed, if one is.
     pub(crate) fn tick_interval_ms(&self, at: Moment) -> Option<u64> {
         let interval = self.queues.iter().filter_map(|(_, queue)| queue.tick_interval_ms(at)).min()?;
-        let longest = if at.is_revised { LONG_MS } else { Ticker::EVERY_MS };
-        Some(interval.min(longest))
+        Some(interval.min(LONG_MS))
     }
 
     /// Runs the timers after the replicated clock has advanced.
     pub(crate) fn tick(&mut self, from: u64, to: Moment) {
-        if to.is_revised && to.clock - from > Ticker::MOST_MS {
+        if to.rules.has_long_ticks() && to.clock - from > Ticker::MOST_MS {
             // An id that is new since the last tick may have arrived at the very end of this long one.
             let seen_at = to.clock - Ticker::MOST_MS;
             for name in self.names(|queue| queue.deduplication.seen_at(from).next().is_some()) {
@@ -57,22 +54,24 @@ impl Queues {
             let has_due_timer = queue.backlog.due(from, to.clock).is_some();
             has_due_timer || queue.next_expiry(to).is_some_and(|at| at <= to.clock)
         });
+        let is_bounded = to.rules.bounds_work();
+
         // Take turns, so that a burst in one queue does not hold up the timers of the others.
-        if to.is_revised && !due.is_empty() {
+        if is_bounded && !due.is_empty() {
             let first = to.clock % due.len() as u64;
             due.rotate_left(first as usize);
         }
-        let max_steps = if to.is_revised { MAX_STEPS } else { MAX_STEPS_UNREVISED };
+        let max_steps = if is_bounded { MAX_STEPS } else { Rules::UNBOUNDED_STEPS };
         let mut steps = 0;
         while !due.is_empty() && steps < max_steps {
             // Each round takes one step in every queue, and drops the queues that have nothing left to do.
             due.retain(|name| {
-                if to.is_revised && steps >= max_steps {
+                if is_bounded && steps >= max_steps {
                     return false;
                 }
                 steps += 1;
                 let Ok(Some(copied)) = self.step(name, from, to) else { return false };
-                if to.is_revised {
+                if is_bounded {
                     steps += copied / BYTES_PER_STEP;
                 }
                 true
@@ -142,7 +141,7 @@ impl Queue {
         let enqueued = payload.load::<Enqueued>().enqueued;
         let end = certainly_after(enqueued, seconds);
         // The message may have arrived at the very end of a long tick.
-        let margin = if at.is_revised { LONG_MS } else { 0 };
+        let margin = if at.rules.has_long_ticks() { LONG_MS } else { 0 };
         Some((*sequence, end.saturating_add(margin)))
     }
 }

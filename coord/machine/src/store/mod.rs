@@ -52,8 +52,6 @@ struct Usage {
     bytes: u64,
     /// The sum of the fingerprints. See [`Store::sum`].
     sum: Sum,
-    /// The same, including the contents of the values.
-    contents: Sum,
 }
 
 impl PartialEq for Store {
@@ -119,10 +117,9 @@ impl Store {
         self.usage.bytes
     }
 
-    /// Returns an incrementally maintained hash of all versions, or `None` during a sweep. Without `contents`, it
-    /// covers only the length of each value.
-    pub(super) fn sum(&self, contents: bool) -> Option<u64> {
-        self.is_swept().then_some(if contents { self.usage.contents.0 } else { self.usage.sum.0 })
+    /// Returns an incrementally maintained hash of all versions, or `None` during a sweep.
+    pub(super) fn sum(&self) -> Option<u64> {
+        self.is_swept().then_some(self.usage.sum.0)
     }
 
     /// Completes the pending revision and makes `revision` current.
@@ -302,16 +299,12 @@ fn push(versions: Option<&mut Versions>, record: Record) -> Option<Versions> {
 impl Usage {
     fn add(&mut self, version: &Version<'_>) {
         self.bytes = self.bytes.saturating_add(cost(version));
-        let (fingerprint, contents) = version.fingerprints();
-        self.sum.add(fingerprint);
-        self.contents.add(contents);
+        self.sum.add(version.fingerprint());
     }
 
     fn subtract(&mut self, version: &Version<'_>) {
         self.bytes = self.bytes.saturating_sub(cost(version));
-        let (fingerprint, contents) = version.fingerprints();
-        self.sum.subtract(fingerprint);
-        self.contents.subtract(contents);
+        self.sum.subtract(version.fingerprint());
     }
 }
 

@@ -153,8 +153,8 @@ impl Version<'_> {
         (self.modified, self.order)
     }
 
-    /// Hashes this version, without and with the contents of the value.
-    pub(super) fn fingerprints(&self) -> (Sum, Sum) {
+    /// Hashes this version with the contents of its value.
+    pub(super) fn fingerprint(&self) -> Sum {
         let mut hasher = Hasher::new();
         hasher.bytes(self.key);
         hasher.number(self.modified);
@@ -165,7 +165,7 @@ impl Version<'_> {
             }
         }
         let value = self.stored.map_or(&[][..], |stored| stored.value);
-        (Sum(hasher.finish()), Sum::of([hasher.finish()], value))
+        Sum::of([hasher.finish()], value)
     }
 
     /// Hashes this version, omitting its order within the revision.

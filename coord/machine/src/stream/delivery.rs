@@ -112,7 +112,10 @@ impl<'a> Delivery<'a> {
         let Self { group_name, group, consumer, is_new, is_active, last_delivered, pending, result, .. } =
             self;
         let is_recorded = match group.consumers.get(&*consumer) {
-            Some(known) => !scope.at.is_revised || known.seen_ms.abs_diff(scope.time_ms) < SEEN_INTERVAL_MS,
+            Some(known) => {
+                !scope.at.rules.notes_idle_consumers()
+                    || known.seen_ms.abs_diff(scope.time_ms) < SEEN_INTERVAL_MS
+            }
             None => !registers,
         };
         let is_unchanged = pending.is_empty() && last_delivered == group.last_delivered;

@@ -119,7 +119,7 @@ impl Keys {
             Code::InvalidSetting.with(format!("the limits are {seconds} seconds and {keys} keys"))
         })?;
         let plan = Plan::edit(StreamResult::default(), move |stream| {
-            if at.is_lossless {
+            if at.rules.keeps_idempotency_keys() {
                 stream.keys.settings = settings;
             } else {
                 stream.keys = empty;
@@ -161,7 +161,7 @@ impl Keys {
         if let Some(&expired) = self.by_key.get(&key.name()) {
             self.forget(expired);
         }
-        if !at.is_lossless
+        if !at.rules.keeps_idempotency_keys()
             && self.count(&key.producer) >= self.settings.keys as usize
             && let Some(&((_, oldest), ())) =
                 self.by_producer.ascending(Included(&(key.producer.clone(), 0))).next()

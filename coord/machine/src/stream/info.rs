@@ -132,7 +132,7 @@ impl Stream {
         } else {
             load_all(self.entries.first().into_iter().chain(self.last_entry()), 0, scope)
         };
-        let may_be_partial = full && scope.at.is_revised;
+        let may_be_partial = full && scope.at.rules.cuts_descriptions();
         if result.more && !may_be_partial {
             return Err(budget::too_large());
         }

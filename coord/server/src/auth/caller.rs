@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
 use quorate_coord_api::pb::command::Author;
-use quorate_coord_machine::{AuthError, Command, FIRST_VERSION, KvError, Machine, Reply, Response};
+use quorate_coord_machine::{AuthError, Command, KvError, Machine, Reply, Response};
 use tonic::{Request, Status};
 
 use super::{
@@ -265,8 +265,7 @@ impl Context {
         caller: &Caller,
         command: Command,
     ) -> impl Future<Output = Result<Reply, Status>> + Send {
-        let plain = command.format() <= FIRST_VERSION && self.may_skip_author(caller);
-        let (mut payload, signed) = if plain {
+        let (mut payload, signed) = if self.may_skip_author(caller) {
             (command.encode_as(Author::default()), None)
         } else {
             (Bytes::new(), Some(Box::pin(self.sign(caller, command))))
@@ -292,18 +291,8 @@ impl Context {
         }
     }
 
-    /// Encodes a command with its author. Fails unless every node supports the command's format.
+    /// Encodes a command with its author.
     async fn sign(&self, caller: &Caller, command: Command) -> Result<Bytes, Status> {
-        let format = command.format();
-        let admits = move |machine: &Machine| machine.admits(format);
-        // The command is checked again when it is applied, so only a refusal waits for this node's earlier writes.
-        if format > FIRST_VERSION && self.read(Recency::Applied, move |it| Ok(admits(it))).await?.is_err() {
-            self.read(Recency::OwnWrites, admits).await?;
-        }
-        if self.may_skip_author(caller) {
-            return Ok(command.encode_as(Author::default()));
-        }
-
         let author = match self.author(caller, Recency::Applied).await {
             Ok(author) => author,
             Err(_) => self.author(caller, Recency::OwnWrites).await?,

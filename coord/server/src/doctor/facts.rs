@@ -87,7 +87,7 @@ impl MessageSpace {
         }
     }
 
-    /// Returns what a node has reported. etcd and earlier releases report nothing.
+    /// Returns what a node has reported. etcd reports nothing.
     pub fn read(metadata: &MetadataMap) -> Option<Self> {
         let (used, quota) = metadata.get(Self::METADATA)?.to_str().ok()?.split_once('/')?;
         Some(Self { used: used.parse().ok()?, quota: quota.parse().ok()? })
@@ -130,7 +130,7 @@ impl BackupState {
         metadata.insert(key, MetadataValue::from_static(self.name()));
     }
 
-    /// Returns what a node has reported. Those without that setting, and releases before 0.1.3, report nothing.
+    /// Returns what a node has reported. One without that setting reports nothing.
     pub fn read(key: &str, metadata: &MetadataMap) -> Option<Self> {
         let name = metadata.get(key)?.to_str().ok()?;
         [Self::OnSchedule, Self::Failing, Self::Overdue].into_iter().find(|state| state.name() == name)

@@ -551,7 +551,7 @@ mod tests {
             learner: false,
             backups: None,
             archive: None,
-            release: Some("0.1.3".into()),
+            release: Some("1.1.0".into()),
             endpoint: Some(format!("http://n{id}:2379")),
             peer_urls: vec![format!("quic://n{id}:2380")],
             status: [status(1000), status(1010)],
@@ -660,7 +660,7 @@ mod tests {
         assert_eq!(found(|facts| now(facts, 1).version = "3.4.23".into()), [(Note, "version")]);
         assert_eq!(found(|facts| now(facts, 1).raft_applied_index = 800), [(Problem, "lag")]);
         assert_eq!(found(|facts| now(facts, 1).raft_applied_index = 1000), []);
-        assert_eq!(found(|facts| facts.nodes[1].release = Some("0.1.2".into())), [(Note, "release")]);
+        assert_eq!(found(|facts| facts.nodes[1].release = Some("1.0.0".into())), [(Note, "release")]);
         assert_eq!(found(|facts| facts.diverged = true), [(Problem, "hash")]);
         assert_eq!(found(|facts| facts.partial = true), [(Note, "reachable")]);
         assert_eq!(found(|facts| facts.nodes[1].hash = Some((6, 98))), [(Note, "hash")]);

@@ -2,10 +2,11 @@
 
 mod facts;
 mod findings;
-mod releases;
+mod release;
 mod scrape;
 
 pub use facts::{BackupState, Certificate, Facts, MessageSpace, Node, PAUSE};
 pub use findings::{Finding, Level, of as evaluate};
-pub use releases::Releases;
+pub use release::read_release;
+pub(crate) use release::write_release;
 pub use scrape::{Scrape, buckets};

@@ -9,28 +9,16 @@ mod room;
 mod waiters;
 mod wall_clock;
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::sync::Arc;
 
 use prost::Message as _;
 use quorate::cluster::Survey;
-use quorate_coord_api::{
-    MESSAGING_FORMAT, REVISED_MESSAGING_FORMAT,
-    pb::{
-        command::Author,
-        messaging::{ExecuteRequest, ExecuteResponse, MessagingCommand, messaging_server},
-    },
+use quorate_coord_api::pb::{
+    command::Author,
+    messaging::{ExecuteRequest, ExecuteResponse, MessagingCommand, messaging_server},
 };
-use quorate_coord_machine::{self as machine, AuthError, KvError};
-use tokio::{
-    sync::{Mutex, Semaphore},
-    time::sleep,
-};
+use quorate_coord_machine::{self as machine, AuthError, Command, KvError};
+use tokio::sync::{Mutex, Semaphore};
 use tonic::{Request, Response, Status, async_trait};
 
 #[allow(unused_imports, reason = "the listeners that use these are optional")]
@@ -49,10 +37,6 @@ use super::{
 
 /// The default message quota.
 pub(crate) const MESSAGE_QUOTA_BYTES: u64 = 1 << 30;
-
-/// How often a request looks again for the cluster version that it needs, which a new cluster reaches just after it starts.
-const UPGRADE_ATTEMPTS: u32 = 30;
-const UPGRADE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many requests may run at once after they have waited.
 const MAX_WOKEN: usize = 256;
@@ -73,8 +57,6 @@ pub(super) struct Messaging {
     large_proposals: Semaphore,
     /// Lets one response wait for its turn to be built, so that those that exist are encoded first.
     building: Mutex<()>,
-    /// A lower bound on the cluster version.
-    version: AtomicU32,
 }
 
 impl Messaging {
@@ -88,12 +70,7 @@ impl Messaging {
             large_responses: Arc::default(),
             large_proposals: Semaphore::new(MAX_LARGE_PROPOSALS),
             building: Mutex::new(()),
-            version: AtomicU32::new(0),
         }
-    }
-
-    fn has_version(&self, version: u32) -> bool {
-        self.version.load(Relaxed) >= version
     }
 }
 
@@ -132,8 +109,6 @@ impl Context {
         mut request: ExecuteRequest,
     ) -> Result<Answer, Status> {
         prepare::prepare(&mut request, &self.limits)?;
-        self.await_version(if request.is_revised() { REVISED_MESSAGING_FORMAT } else { MESSAGING_FORMAT })
-            .await?;
         let mut response = None;
         if prepare::only_writes(&request) && self.may_skip_author(caller) {
             let _admitted = self.admit()?;
@@ -147,41 +122,6 @@ impl Context {
         Ok(answer)
     }
 
-    /// Returns whether the cluster has reached version 4. Until then, listeners must do without its options.
-    #[cfg(any(feature = "queue", feature = "stream"))]
-    pub(super) async fn is_revised(&self) -> Result<bool, Status> {
-        self.await_version(MESSAGING_FORMAT).await?;
-        if !self.messaging.has_version(REVISED_MESSAGING_FORMAT) {
-            self.read_version(true).await?;
-        }
-        Ok(self.messaging.has_version(REVISED_MESSAGING_FORMAT))
-    }
-
-    async fn await_version(&self, version: u32) -> Result<(), Status> {
-        for attempt in 0..UPGRADE_ATTEMPTS {
-            if self.messaging.has_version(version) {
-                return Ok(());
-            }
-            if attempt > 0 {
-                sleep(UPGRADE_INTERVAL).await;
-            }
-            self.read_version(false).await?;
-        }
-        Err(Status::failed_precondition(if self.messaging.has_version(MESSAGING_FORMAT) {
-            "quorate: this operation is available once every member has run a release that has it: \
-             start, upgrade or remove the other members"
-        } else {
-            "quorate: queues and streams are available once every member has run a release that has them: \
-             start, upgrade or remove the other members"
-        }))
-    }
-
-    async fn read_version(&self, stale: bool) -> Result<(), Status> {
-        let version = Box::pin(self.read(stale, |machine| Ok(machine.version()))).await?;
-        self.messaging.version.fetch_max(version, Relaxed);
-        Ok(())
-    }
-
     /// Returns `None` if the request had no effect because its author is missing or out of date.
     async fn propose_messaging(
         &self,
@@ -191,18 +131,17 @@ impl Context {
     ) -> Result<Option<ExecuteResponse>, Status> {
         let command = MessagingCommand {
             request: Some(request),
-            author: Some(author),
             time_ms: self.now_ms().await?,
             quota_bytes: self.messaging.quota_bytes,
-            allowance_bytes: if self.messaging.has_version(REVISED_MESSAGING_FORMAT) { allowance } else { 0 },
-            ..MessagingCommand::default()
+            allowance_bytes: allowance,
+            expires_streams: false,
         };
-        let command = command.into_payload();
+        let command = Command::Messaging(Box::new(command)).encode_as(author);
         let reply = self.node.propose(command).await.map_err(|error| of_proposal(&error))?;
         if matches!(reply.result, Ok(machine::Response::TooLong)) {
             return Err(response_too_large());
         }
-        match ExecuteResponse::from_reply(reply) {
+        match ExecuteResponse::try_from(reply) {
             Err(KvError::Auth(AuthError::UserEmpty | AuthError::AuthOldRevision)) => Ok(None),
             result => result.map(Some).map_err(|error| of_request(&error)),
         }

@@ -1,9 +1,6 @@
 //! Tries a request on the local state, proposes it if necessary, and waits if it finds nothing.
 
-use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use prost::Message as _;
 use quorate_coord_api::pb::{
@@ -265,7 +262,7 @@ impl<'a> Poll<'a> {
         let inline = request.keys.is_none()
             && (matches!(*sources, [Source::Queue(_)])
                 || only_target(&request).is_some_and(takes_few_entries));
-        let (limits, messaging) = (self.context.limits, self.context.messaging.clone());
+        let limits = self.context.limits;
         let time_ms = self.context.now_ms().await?;
         let read = move |machine: &Machine, author: &Author| {
             if let Some(keys) = &request.keys {
@@ -273,7 +270,6 @@ impl<'a> Poll<'a> {
                 machine.check_ranges(keys, limits.txn_keys)?;
                 machine.check_answer(keys, limits.answer_bytes.min(MAX_ANSWER_BYTES))?;
             }
-            messaging.version.fetch_max(machine.version(), Relaxed);
             let rehearsal = machine.rehearse(author, &request, time_ms, SMALL_BYTES)?;
             let seen = sources.iter().map(|source| (source.clone(), source.signal(machine))).collect();
             Ok(Attempt { author: author.clone(), rehearsal, seen })

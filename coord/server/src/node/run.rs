@@ -33,7 +33,7 @@ use super::{
     supervise, systemd, warnings,
 };
 use crate::{
-    Cluster, Limits, Listener, MESSAGE_QUOTA_BYTES, Monitor, Protocols, Serving, TOKEN_LIFETIME, Tls,
+    Cluster, Hosts, Limits, Listener, MESSAGE_QUOTA_BYTES, Monitor, Options, Protocols, TOKEN_LIFETIME, Tls,
     Traffic, WATCH_PROGRESS,
     expiry::Expiries,
     metrics::{self, Endpoint, Page},
@@ -76,7 +76,7 @@ pub async fn run_with(settings: &Settings, extras: &Extras) -> Result {
     let (page, _endpoint) = record_metrics(settings, &monitor)?;
     let mut tasks = JoinSet::new();
     tasks.spawn(renewals.serve(starter.reload(), tls.clone(), &expiries));
-    tasks.spawn(monitor.clone().serve(monitors, page.clone(), settings.hosts()));
+    tasks.spawn(monitor.clone().serve(monitors, page.clone(), Hosts::new(&settings.host_names())));
     let limits = connections(settings.limits());
     let process = Process {
         settings,
@@ -132,7 +132,7 @@ async fn enable_authentication(password: Option<&RootPassword>, node: &Node<Mach
 /// Installs the metrics recorder if anything serves metrics.
 fn record_metrics(settings: &Settings, monitor: &Monitor) -> Result<(Option<Page>, Option<Endpoint>)> {
     let installed = match settings.metrics {
-        Some(address) => Endpoint::open_for(address, settings.hosts(), monitor.clone())
+        Some(address) => Endpoint::open_for(address, Hosts::new(&settings.host_names()), monitor.clone())
             .map(|endpoint| (Some(endpoint.page()), Some(endpoint))),
         None if settings.has_metrics() => Page::install().map(|page| (Some(page), None)),
         None => Ok((None, None)),
@@ -255,13 +255,10 @@ impl Process<'_> {
         let backups = backups::start(settings, node, member.cluster_id());
         let archiving = self.archive.as_ref().map(|archive| archive::start(archive, member, &settings.data));
         let (quit, quitting) = oneshot::channel::<()>();
-        let served = tokio::spawn(crate::serve_on(
+        let served = tokio::spawn(crate::serve(
             node.clone(),
             self.starter.cluster(member),
-            self.divide_traffic(listeners),
-            self.page.clone(),
-            self.limits,
-            self.serving(protocols, member, backups.as_ref(), archiving.as_ref()),
+            self.options(listeners, protocols, member, backups.as_ref(), archiving.as_ref()),
             async {
                 let _dropped = quitting.await;
             },
@@ -340,18 +337,22 @@ impl Process<'_> {
         systemd::notify("READY=1");
     }
 
-    fn serving(
+    fn options(
         &self,
+        listeners: Vec<Listener>,
         protocols: Protocols,
         member: &Member<Machine>,
         backups: Option<&Backups>,
         archiving: Option<&Archiving>,
-    ) -> Serving {
+    ) -> Options {
         let settings = self.settings;
         // As in etcd, 0 selects the default.
         let ttl = Some(settings.auth_token_ttl).filter(|seconds| *seconds > 0);
         let progress = Some(settings.watch_progress_notify_interval).filter(|interval| !interval.is_zero());
-        Serving {
+        Options {
+            listeners: self.divide_traffic(listeners),
+            metrics: self.page.clone(),
+            limits: self.limits,
             token_lifetime: ttl.map_or(TOKEN_LIFETIME, Duration::from_secs),
             watch_progress: progress.map_or(WATCH_PROGRESS, |interval| interval.max(MIN_WATCH_PROGRESS)),
             expiries: self.expiries.clone(),
@@ -363,7 +364,7 @@ impl Process<'_> {
                 .unwrap_or(MESSAGE_QUOTA_BYTES),
             service_prefix: settings.service_prefix.as_str().into(),
             protocols,
-            hosts: settings.hosts(),
+            allowed_hosts: settings.host_names(),
             allow_anonymous: settings.allow_anonymous,
             transport: member.transport(),
             survey: Some(member.survey()),

@@ -57,9 +57,8 @@ impl Executor<'_> {
         if operations.is_empty() {
             return Ok(Answer::default());
         }
-        let refuse_whole = self.context.is_revised().await?;
         let request =
-            ExecuteRequest { operations, independent: true, refuse_whole, ..ExecuteRequest::default() };
+            ExecuteRequest { operations, independent: true, refuse_whole: true, ..ExecuteRequest::default() };
         self.context.execute_as(&self.client.caller, request).await
     }
 

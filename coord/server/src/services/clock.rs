@@ -124,7 +124,7 @@ async fn expire_streams(context: &Context, first_ms: Option<u64>) -> Option<Dura
         return Some(Duration::from_millis(first_ms - time_ms).min(MAX_EXPIRY_WAIT));
     }
     let command = MessagingCommand { expires_streams: true, time_ms, ..MessagingCommand::default() };
-    let reply = context.node.propose(command.into_payload()).await;
+    let reply = context.node.propose(Command::Messaging(Box::new(command)).encode()).await;
     Some(if reply.is_ok_and(|reply| reply.result.is_ok()) { Duration::ZERO } else { RETRY })
 }
 
@@ -159,6 +159,7 @@ mod tests {
                 cluster: 1,
                 term: 0,
                 change: Some(change),
+                protocol: 0,
             }));
         }
         for id in 1..=3_500 {

@@ -157,7 +157,12 @@ impl Context {
     /// Replicates a change. Retries while another is in progress, since a refused attempt has no effect.
     async fn change_members(&self, caller: &Caller, change: &Change) -> Result<MembersReply, Status> {
         loop {
-            let change = MembersChange { cluster: self.cluster.id, term: 0, change: Some(change.clone()) };
+            let change = MembersChange {
+                cluster: self.cluster.id,
+                term: 0,
+                change: Some(change.clone()),
+                protocol: quorate_coord_machine::OLDEST_VERSION,
+            };
             match self.reply_as(caller, Command::Members(change)).await?.result {
                 Ok(Applied::Members(reply)) => return Ok(reply),
                 Ok(_) => return Err(mismatch()),

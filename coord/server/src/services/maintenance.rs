@@ -18,7 +18,7 @@ use super::snapshot;
 use crate::{
     ETCD_API_VERSION, contacts,
     context::Context,
-    doctor::{BackupState, Releases},
+    doctor::{BackupState, write_release},
     status::{NO_LEADER, mismatch, of_read, of_stall, stopped},
 };
 
@@ -51,16 +51,9 @@ impl Maintenance for Context {
 
         let id = self.node.id();
         let read = move |machine: &Machine| {
-            let releases = Releases::known_to(id.0, machine.members());
-            (
-                machine.revision(),
-                machine.bytes(),
-                machine.alarms().to_vec(),
-                machine.message_bytes(),
-                releases,
-            )
+            (machine.revision(), machine.bytes(), machine.alarms().to_vec(), machine.message_bytes())
         };
-        let (revision, bytes, alarms, used, releases) = self.read_local(read).await?;
+        let (revision, bytes, alarms, used) = self.read_local(read).await?;
         let node = self.node.status().await.map_err(|_| stopped())?;
         let raft = &node.raft;
         // `etcdctl endpoint status` of etcd 3.6 divides by the size.
@@ -80,7 +73,7 @@ impl Maintenance for Context {
             is_learner: !raft.membership.is_voter(id),
             db_size_quota: i64::try_from(self.cluster.quota_bytes).unwrap_or(0),
         });
-        releases.write(response.metadata_mut());
+        write_release(response.metadata_mut());
         if let Some(progress) = &self.backups {
             BackupState::of(&progress.borrow()).write(BackupState::SCHEDULE, response.metadata_mut());
         }

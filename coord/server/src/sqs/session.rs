@@ -92,13 +92,10 @@ impl Session<'_> {
     async fn execute(
         &self,
         queue: &str,
-        mut actions: Vec<Action>,
+        actions: Vec<Action>,
         independent: bool,
         wait: Duration,
     ) -> Result<Answer> {
-        if !self.context.is_revised().await? {
-            actions.iter_mut().for_each(drop_revised_options);
-        }
         let operation = |action| Operation {
             target: Some(Target::Queue(QueueOperation { queue: queue.to_owned(), action: Some(action) })),
         };
@@ -110,16 +107,6 @@ impl Session<'_> {
 
     pub(super) async fn describe(&self, queue: &str) -> Result<QueueInfo> {
         Ok(self.run(queue, Action::Describe(Empty {})).await?.queues.pop().ok_or_else(mismatch)?)
-    }
-}
-
-/// Makes an action behave as it did before cluster version 4, which is better than refusing it during an upgrade.
-fn drop_revised_options(action: &mut Action) {
-    match action {
-        Action::Create(change) | Action::Update(change) => change.dead_letter_arn.clear(),
-        Action::Receive(receive) => receive.attempt = 0,
-        Action::Acknowledge(acknowledge) => acknowledge.accept_earlier = false,
-        _ => {}
     }
 }
 

@@ -123,7 +123,7 @@ mod tests {
             name: "c".into(),
             peer_urls: vec!["quic://c:1".into(), "quic://c:2".into()],
             client_urls: vec![],
-            version: 2,
+            ..Record::default()
         };
         for _twice in 0..2 {
             book.save(std::slice::from_ref(&record)).await.unwrap();

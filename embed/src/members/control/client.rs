@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::erased::{AnyRegistry, RegistryType};
-use crate::members::{Change, Kind, MembershipError, Receipt, Registry, Request, Update};
+use crate::members::{Change, Kind, MemberList, MembershipError, Receipt, Registry, Request, Update};
 
 /// How often to check whether a request has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -59,9 +59,15 @@ impl Client {
         self.node.leadership().borrow().leader
     }
 
+    /// Returns whether `list` belongs to this cluster, and has a protocol at which this release serves.
+    pub(crate) const fn is_initialized(&self, list: &MemberList) -> bool {
+        list.cluster == self.cluster && list.protocol() >= self.registry.oldest_protocol
+    }
+
     /// Proposes a change once. See [`Update::term`].
     pub(crate) async fn propose(&self, term: u64, change: Change) -> Result<Receipt, UpdateError> {
-        let update = Update { cluster: self.cluster, term, change: Some(change) };
+        let protocol = self.registry.oldest_protocol;
+        let update = Update { cluster: self.cluster, term, change: Some(change), protocol };
         let reply = self.node.propose((self.registry.command)(&update)).await?;
         Ok((self.registry.result)(reply)?)
     }

@@ -3,38 +3,28 @@
 use bytes::Bytes;
 use quorate_runtime_tokio::{AnyMachine, AnyReply};
 
-use crate::members::{self, MemberList, MembershipError, Receipt, Update};
+use crate::members::{self, MemberList, MembershipError, Receipt, Record, Update};
 
 /// The methods of a [`Registry`](members::Registry) that read its state, object-safe.
 pub(crate) trait AnyRegistry {
-    fn supported_version(&self) -> u32;
-    fn check_joiner(&self, version: u32) -> Result<(), String>;
+    fn supported_protocol(&self) -> u32;
+    fn check_joiner(&self, record: &Record) -> Result<(), String>;
     fn has_accepted_writes(&self, cluster: u64) -> bool;
-    fn can_replace_learner(&self) -> bool;
-    fn has_standbys(&self) -> bool;
     fn may_vote(&self, id: u64) -> bool;
     fn member_list(&self) -> &MemberList;
 }
 
 impl<M: members::Registry> AnyRegistry for M {
-    fn supported_version(&self) -> u32 {
-        members::Registry::supported_version(self)
+    fn supported_protocol(&self) -> u32 {
+        members::Registry::supported_protocol(self)
     }
 
-    fn check_joiner(&self, version: u32) -> Result<(), String> {
-        members::Registry::check_joiner(self, version)
+    fn check_joiner(&self, record: &Record) -> Result<(), String> {
+        members::Registry::check_joiner(self, record)
     }
 
     fn has_accepted_writes(&self, cluster: u64) -> bool {
         members::Registry::has_accepted_writes(self, cluster)
-    }
-
-    fn can_replace_learner(&self) -> bool {
-        members::Registry::can_replace_learner(self)
-    }
-
-    fn has_standbys(&self) -> bool {
-        members::Registry::has_standbys(self)
     }
 
     fn may_vote(&self, id: u64) -> bool {
@@ -49,7 +39,8 @@ impl<M: members::Registry> AnyRegistry for M {
 /// The items of a [`Registry`](members::Registry) that belong to its type.
 #[derive(Clone, Copy)]
 pub(crate) struct RegistryType {
-    pub(super) version: u32,
+    pub(crate) protocol: u32,
+    pub(super) oldest_protocol: u32,
     pub(super) command: fn(&Update) -> Bytes,
     pub(super) result: fn(AnyReply) -> Result<Receipt, MembershipError>,
     pub(super) downcast: fn(&AnyMachine) -> &dyn AnyRegistry,
@@ -58,7 +49,8 @@ pub(crate) struct RegistryType {
 impl RegistryType {
     pub(crate) fn of<M: members::Registry>() -> Self {
         Self {
-            version: M::VERSION,
+            protocol: M::PROTOCOL,
+            oldest_protocol: M::OLDEST_PROTOCOL,
             command: M::command,
             result: |reply| M::result(reply.downcast()),
             downcast: |machine| machine.downcast_ref::<M>(),

@@ -169,7 +169,7 @@ impl Controllers {
         let own = match configured.iter().position(|member| member.id == client.node.id().0) {
             Some(position) => {
                 let record = configured.remove(position);
-                Some(Record { version: client.registry.version, ..record })
+                Some(Record { protocol: client.registry.protocol, ..record })
             }
             None => None,
         };

@@ -15,14 +15,14 @@ pub(super) async fn run(
     mut views: Views,
     expel: watch::Sender<Option<Expelled>>,
 ) {
-    own.version = client.inspect(|registry| registry.supported_version()).await.unwrap_or(own.version);
+    own.protocol = client.inspect(|registry| registry.supported_protocol()).await.unwrap_or(own.protocol);
 
     let mut published = false;
     while let Some(view) = newest(&mut views).await {
         if let Some(known) = view.member(client.cluster, own.id) {
-            // The version is lost when another cluster's list is discarded, and a late update from this node's
-            // previous run can overwrite it. So it is checked even after the publication.
-            let has_wrong_version = known.version != own.version;
+            // The versions are lost when another cluster's list is discarded, and a late update from this node's
+            // previous run can overwrite them. So they are checked even after the publication.
+            let has_wrong_version = known.protocol != own.protocol || known.app_version != own.app_version;
             let needs_publication = !published && !is_known(&own, known);
             let is_outdated = has_wrong_version || needs_publication;
 
@@ -55,10 +55,7 @@ fn is_known(own: &Record, known: &Record) -> bool {
     // Publishing no peer URLs keeps the stored ones.
     let peer_urls_match =
         own.peer_urls.is_empty() || host_ports(&own.peer_urls) == host_ports(&known.peer_urls);
-    own.name == known.name
-        && own.version == known.version
-        && client_urls == known.client_urls
-        && peer_urls_match
+    own.name == known.name && client_urls == known.client_urls && peer_urls_match
 }
 
 #[cfg(test)]
@@ -89,7 +86,8 @@ mod tests {
             let list = client.read(|registry| registry.member_list().clone()).await.unwrap();
             Arc::new(View { current, list, raft: raft.clone(), is_committed: true, unproven: Vec::new() })
         };
-        let record = |name: &str| Record { id: 1, name: name.into(), version: PROTOCOL, ..Record::default() };
+        let record =
+            |name: &str| Record { id: 1, name: name.into(), protocol: PROTOCOL, ..Record::default() };
         let members = RaftMembers { index: 1, next_id: 2, voters: vec![1], learners: vec![] };
         client.propose(0, Change::Initialize(members)).await.unwrap();
         client.propose(0, Change::Publish(record("configured"))).await.unwrap();

@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use super::{
     Client, RETRY,
     attendance::Attendance,
-    erased::{AnyRegistry, unproven},
+    erased::unproven,
     policy::{Decision, Learners, Policy, after_refusal, replaced_by},
     seats::{Seats, Step},
     view::{View, Views, newest},
@@ -48,7 +48,7 @@ pub(super) async fn run(
             Learners { joining: &list.joining, standbys: &list.standbys, unproven: &view.unproven };
         let has_proven_joiner = learners.proven().next().is_some();
         let must_promote = has_proven_joiner && promotes;
-        let has_work = list.cluster != client.cluster
+        let has_work = !client.is_initialized(list)
             || list.pending.is_some()
             || must_promote
             || without_address(list, &known).is_some();
@@ -88,10 +88,8 @@ async fn fill_seats(client: &Client, seats: Seats, view: &View, attendance: &mut
     if seats.decide(&attendance.members(&status, &view.list, &view.unproven)).is_none() {
         return false;
     }
-    let read = |registry: &dyn AnyRegistry| {
-        registry.has_standbys().then(|| (registry.member_list().clone(), unproven(registry)))
-    };
-    let Ok(Some((list, unproven))) = client.read(read).await else { return false };
+    let read = client.read(|registry| (registry.member_list().clone(), unproven(registry)));
+    let Ok((list, unproven)) = read.await else { return false };
 
     // The list is sure to reflect Raft's membership only if that was settled before the read, and is unchanged.
     let Ok(status_after) = node.status().await else { return false };
@@ -120,7 +118,7 @@ async fn step(client: &Client, term: u64, policy: Policy, promotes: bool, known:
     let Ok((list, unproven)) = read.await else { return false };
     let Ok(status) = client.node.status().await else { return false };
 
-    if list.cluster != client.cluster {
+    if !client.is_initialized(&list) {
         // The list reflects only committed memberships.
         let raft = &status.raft;
         if raft.membership_index > raft.commit {
@@ -198,7 +196,7 @@ async fn carry_out(
 /// Finds a member that has no address in `list` but has one in `known`, and returns the latter record.
 pub(crate) fn without_address<'a>(list: &MemberList, known: &'a [Record]) -> Option<&'a Record> {
     let mut unpublished =
-        list.members.iter().filter(|member| member.version == 0 && member.peer_urls.is_empty());
+        list.members.iter().filter(|member| member.protocol == 0 && member.peer_urls.is_empty());
     unpublished
         .find_map(|member| known.iter().find(|record| record.id == member.id && !record.peer_urls.is_empty()))
 }

@@ -18,7 +18,7 @@ impl NodeShared {
 
 impl Host for NodeHost<'_> {
     fn replaced_at(&self) -> u64 {
-        let obsolete = self.node.monitor.standing().count.as_ref().map_or(0, |count| count.obsolete);
+        let obsolete = self.node.monitor.standing().count.obsolete;
         obsolete.max(self.adopted_at)
     }
 

@@ -17,8 +17,6 @@ use crate::{
 };
 
 const BEFORE_SWITCH: &str = "before-version-";
-/// Before the gate, a backup has a format that the previous release of this crate can read.
-const BEFORE_GATE: &str = "before-upgrade-to-version-";
 const DIVERGED: &str = "diverged-at-";
 const REQUESTED: &str = "requested-";
 const EXTENSION: &str = ".backup";
@@ -33,8 +31,7 @@ struct Name {
 impl NodeShared {
     /// Saves the confirmed state, from which a new cluster can run the previous release.
     pub(in crate::node) async fn back_up_before_switch(&self, version: u32) -> Result<()> {
-        let prefix = if self.monitor.confirms() { BEFORE_SWITCH } else { BEFORE_GATE };
-        let name = Name { prefix: prefix.to_owned(), number: version.into() };
+        let name = Name { prefix: BEFORE_SWITCH.to_owned(), number: version.into() };
 
         let saved = self.save_in(self.dir.clone(), name.clone(), Source::Confirmed).await;
         let Err(Error::Backup(why)) = &saved else { return saved };
@@ -42,7 +39,7 @@ impl NodeShared {
         warn!(node = %self.raft.id(), why, "using the backup directory for the backup before the switch");
 
         // Other clusters may share that directory.
-        let prefix = format!("{}-{prefix}", ClusterId(self.cluster));
+        let prefix = format!("{}-{BEFORE_SWITCH}", ClusterId(self.cluster));
         self.save_in(Some(dir.clone()), Name { prefix, ..name }, Source::Confirmed).await
     }
 
@@ -98,7 +95,7 @@ impl NodeShared {
     pub(in crate::node) async fn remove_partial_backups(&self) {
         let Some(dir) = self.dir.clone() else { return };
         let _remain = backup_file::blocking(move || {
-            for prefix in [BEFORE_SWITCH, BEFORE_GATE, DIVERGED, REQUESTED] {
+            for prefix in [BEFORE_SWITCH, DIVERGED, REQUESTED] {
                 remove_all(&dir, prefix, is_partial);
             }
             Ok(())

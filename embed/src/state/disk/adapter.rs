@@ -11,7 +11,7 @@ use super::{
 use crate::{
     error::{Error, Result},
     format::{
-        self, Formats,
+        self,
         codec::Declined,
         envelope::Envelope,
         names::{self, Names, Variant},
@@ -55,8 +55,8 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         E::frees_space(command)
     }
 
-    fn encode(command: E::Command, formats: Formats) -> Result<Bytes> {
-        format::encode_command(&command, formats).map_err(Error::Encode)
+    fn encode(command: E::Command) -> Result<Bytes> {
+        format::encode_command(&command).map_err(Error::Encode)
     }
 
     fn decode(reply: Bytes) -> Result<E::Reply> {
@@ -187,7 +187,7 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         machine.executor.sinks().map(SinksRef)
     }
 
-    fn configure(machine: &mut DiskMachine<E>, _: Formats, settings: Settings) {
+    fn configure(machine: &mut DiskMachine<E>, settings: Settings) {
         machine.executor.version = settings.version;
         if let Some(managed) = machine.opened.engine.managed_mut() {
             managed.configure(settings);

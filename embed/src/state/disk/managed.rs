@@ -47,8 +47,8 @@ pub type Upkeep = Box<dyn FnOnce() -> Result<Option<String>, StateError> + Send>
 #[derive(Clone, Copy)]
 pub struct Settings {
     pub(crate) version: u32,
-    /// Whether states are confirmed in the log, which no member with release 0.1.2 allows.
-    pub(crate) is_past_gate: bool,
+    /// Whether the entries follow the [`legacy`](crate::legacy) rules of a log without confirmations.
+    pub(crate) is_legacy: bool,
     /// Whether a voter's disk is nearly full.
     pub(crate) is_out_of_space: bool,
 }

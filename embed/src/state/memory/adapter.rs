@@ -7,7 +7,7 @@ use super::{Machine, fallback::Fallback, snapshot};
 use crate::{
     error::{Error, Result},
     format::{
-        self, CodecError, Formats,
+        self, CodecError,
         envelope::Envelope,
         names::{self, Names, Variant},
     },
@@ -49,8 +49,8 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
         A::frees_space(command)
     }
 
-    fn encode(command: A::Command, formats: Formats) -> Result<Bytes> {
-        format::encode_command(&command, formats).map_err(Error::Encode)
+    fn encode(command: A::Command) -> Result<Bytes> {
+        format::encode_command(&command).map_err(Error::Encode)
     }
 
     fn decode(reply: Bytes) -> Result<A::Reply> {
@@ -110,7 +110,7 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
         }
 
         if machine.snapshots.verify {
-            snapshot::read_back(&copy, Formats::All, false)
+            snapshot::read_back(&copy)
                 .map_err(|error| format!("the migrated state would not survive a restart: {error}"))?;
         }
         Ok(())
@@ -129,14 +129,12 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
         machine.executor.sinks().map(SinksRef)
     }
 
-    fn configure(machine: &mut Machine<A>, formats: Formats, settings: Settings) {
-        machine.snapshots.formats = formats;
-        machine.snapshots.splits_hash = settings.is_past_gate;
+    fn configure(machine: &mut Machine<A>, settings: Settings) {
         machine.executor.version = settings.version;
     }
 
     fn export(machine: &Machine<A>) -> Result<Bytes, CodecError> {
-        snapshot::read_back(&machine.app, Formats::All, false).map(|(bytes, _)| bytes)
+        snapshot::read_back(&machine.app).map(|(bytes, _)| bytes)
     }
 
     fn has_arbitrary_hash(machine: &Machine<A>) -> bool {

@@ -1,6 +1,6 @@
 //! Writes and reads the snapshot of a [`Service`]: its [`Timeline`], optionally its hash, and its [encoding](codec).
 //!
-//! The hash is [`STATE_HASH`] and 8 little-endian bytes, or [`SPLIT_HASH`], a length byte and a [`StateHash`].
+//! The hash is [`SPLIT_HASH`], a length byte and a [`StateHash`].
 
 use std::io::{self, BufRead as _, BufReader, Read};
 
@@ -12,14 +12,15 @@ use tracing::error;
 use crate::{
     error::Stopped,
     format::{
-        CodecError, Formats,
+        CodecError,
         chunks::Chunks,
         codec::{self, Decoded},
         fingerprint::Fingerprint,
         hash::StateHash,
-        markers::{ON_DISK, SPLIT_HASH, STATE_HASH},
+        markers::{ON_DISK, SPLIT_HASH},
         stream::{BUFFER_BYTES, Stream, stream},
     },
+    legacy,
     state::{Service, Timeline},
 };
 
@@ -33,26 +34,17 @@ const COPIES_BYTES: usize = 16 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SnapshotOptions {
-    pub(crate) formats: Formats,
     /// Read the state back before writing it.
     pub(crate) verify: bool,
     /// Store the hash of a verified state, so that a release that reads it differently notices.
     pub(crate) store_hash: bool,
     /// Refuse a snapshot whose state has another hash than the stored one, instead of logging that.
     pub(crate) enforce_hash: bool,
-    /// Store that hash in two parts, which every member can read.
-    pub(crate) splits_hash: bool,
 }
 
 impl SnapshotOptions {
-    /// The options of a machine that does not know which releases its peers run.
-    pub(super) const STANDALONE: Self = Self {
-        formats: Formats::All,
-        verify: true,
-        store_hash: false,
-        enforce_hash: true,
-        splits_hash: false,
-    };
+    /// The options of a machine without a node.
+    pub(super) const STANDALONE: Self = Self { verify: true, store_hash: false, enforce_hash: true };
 }
 
 pub(super) struct FrozenApp<A> {
@@ -63,59 +55,45 @@ pub(super) struct FrozenApp<A> {
 
 impl<A: Service> Frozen for FrozenApp<A> {
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        let SnapshotOptions { formats, verify, store_hash, splits_hash, .. } = self.options;
+        let SnapshotOptions { verify, store_hash, .. } = self.options;
         if !verify {
             return stream(out, |out| {
                 self.timeline.write(out)?;
-                Ok(codec::write(&self.app, formats, out)?)
+                Ok(codec::write(&self.app, out)?)
             });
         }
 
-        let (chunks, hash) = read_back_in_chunks(&self.app, formats, splits_hash).map_err(|error| {
+        let (chunks, hash) = read_back_in_chunks(&self.app).map_err(|error| {
             format!("the log is kept, because the state would not survive a restart: {error}")
         })?;
 
         stream(out, |out| Ok(self.timeline.write(out)?))?;
-        let may_store_hash = store_hash && formats == Formats::All;
-        if may_store_hash && let Some(hash) = hash {
-            let encoded = if splits_hash {
-                [&[SPLIT_HASH][..], &hash.encode_length_delimited_to_vec()].concat()
-            } else {
-                [&[STATE_HASH][..], &hash.contents.to_le_bytes()].concat()
-            };
-            out.put(&encoded)?;
+        if store_hash && let Some(hash) = hash {
+            out.put(&[&[SPLIT_HASH][..], &hash.encode_length_delimited_to_vec()].concat())?;
         }
         chunks.write_to(out)
     }
 }
 
 /// Like [`read_back`], but usually without holding the encoding beside the decoded copy.
-fn read_back_in_chunks<A: Service>(
-    app: &A,
-    formats: Formats,
-    splits_hash: bool,
-) -> Result<(Chunks, Option<StateHash>), CodecError> {
+fn read_back_in_chunks<A: Service>(app: &A) -> Result<(Chunks, Option<StateHash>), CodecError> {
     let mut hash = None;
     let has_same_hash = |copy: &A| {
-        hash = hash_of(app, splits_hash);
-        hash_of(copy, splits_hash) == hash
+        hash = hash_of(app);
+        hash_of(copy) == hash
     };
 
-    match Chunks::verified(app, formats, has_same_hash) {
+    match Chunks::verified(app, has_same_hash) {
         Some(chunks) => Ok((chunks, hash)),
-        None => read_back(app, formats, splits_hash).map(|(bytes, hash)| (bytes.into(), hash)),
+        None => read_back(app).map(|(bytes, hash)| (bytes.into(), hash)),
     }
 }
 
 /// Encodes `app`, and checks that the bytes decode as an equal state. Returns them and the state's hash.
-pub(super) fn read_back<A: Service>(
-    app: &A,
-    formats: Formats,
-    splits_hash: bool,
-) -> Result<(Bytes, Option<StateHash>), CodecError> {
+pub(super) fn read_back<A: Service>(app: &A) -> Result<(Bytes, Option<StateHash>), CodecError> {
     let mut bytes = Vec::new();
     let read = |mut bytes: &[u8]| codec::read(&mut BufReader::new(&mut bytes as &mut dyn Read));
-    let Decoded { copy, is_reordered } = codec::round_trip(app, formats, &mut bytes, read)?;
+    let Decoded { copy, is_reordered } = codec::round_trip(app, &mut bytes, read)?;
     let bytes = Bytes::from(bytes);
 
     // A list may change its order only if that order is arbitrary, as when it comes from a `HashMap`.
@@ -123,8 +101,8 @@ pub(super) fn read_back<A: Service>(
         return Err(codec::altered(app, &copy));
     }
 
-    let hash = hash_of(app, splits_hash);
-    if hash_of(&copy, splits_hash) == hash {
+    let hash = hash_of(app);
+    if hash_of(&copy) == hash {
         return Ok((bytes, hash));
     }
 
@@ -137,8 +115,8 @@ pub(super) fn read_back<A: Service>(
     ))
 }
 
-fn hash_of<A: Service>(app: &A, is_split: bool) -> Option<StateHash> {
-    if is_split { StateHash::of(|| app.state_hash()) } else { app.state_hash().map(StateHash::whole) }
+fn hash_of<A: Service>(app: &A) -> Option<StateHash> {
+    StateHash::of(|| app.state_hash())
 }
 
 /// Returns whether equal copies of `app` have different hashes, and logs an error if so.
@@ -194,10 +172,12 @@ pub(super) fn restore<A: Service>(
         )
     })?;
 
-    let differs = match stored? {
-        Some(stored) => hash_of(&app, stored.is_split).is_some_and(|hash| !hash.matches(stored.hash)),
-        None => false,
+    let hashes = match stored? {
+        Some(StoredHash::Split(stored)) => hash_of(&app).zip(Some(stored)),
+        Some(StoredHash::Whole(stored)) => app.state_hash().map(StateHash::whole).zip(Some(stored)),
+        None => None,
     };
+    let differs = hashes.is_some_and(|(own, stored)| !own.matches(stored));
     if differs && !has_arbitrary_hash(&app) {
         let changed = Stopped::StateChanged { index: None, part: None };
         if options.enforce_hash {
@@ -208,28 +188,21 @@ pub(super) fn restore<A: Service>(
     Ok((app, timeline))
 }
 
-struct StoredHash {
-    hash: StateHash,
-    is_split: bool,
+enum StoredHash {
+    Split(StateHash),
+    Whole(StateHash),
 }
 
 fn read_hash(input: &mut BufReader<impl Read>) -> io::Result<Option<StoredHash>> {
-    match input.fill_buf()?.first() {
-        Some(&STATE_HASH) => {
-            let mut bytes = [0; 9];
-            input.read_exact(&mut bytes)?;
-            let [_marker, hash @ ..] = bytes;
-            Ok(Some(StoredHash { hash: StateHash::whole(u64::from_le_bytes(hash)), is_split: false }))
-        }
-        Some(&SPLIT_HASH) => {
-            let mut head = [0; 2];
-            input.read_exact(&mut head)?;
-            let [_marker, len] = head;
-
-            let mut hash = vec![0; len.into()];
-            input.read_exact(&mut hash)?;
-            Ok(Some(StoredHash { hash: StateHash::decode(&hash[..])?, is_split: true }))
-        }
-        _ => Ok(None),
+    if input.fill_buf()?.first() != Some(&SPLIT_HASH) {
+        return Ok(legacy::read_whole_hash(input)?.map(StoredHash::Whole));
     }
+
+    let mut head = [0; 2];
+    input.read_exact(&mut head)?;
+    let [_marker, len] = head;
+
+    let mut hash = vec![0; len.into()];
+    input.read_exact(&mut hash)?;
+    Ok(Some(StoredHash::Split(StateHash::decode(&hash[..])?)))
 }

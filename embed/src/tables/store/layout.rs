@@ -59,7 +59,7 @@ impl Sizes {
 
 #[derive(Clone, prost::Message)]
 pub(super) struct Layout {
-    /// A checksum of the checkpoint that it belongs to. Release 0.1.2 writes checkpoints without updating the layout.
+    /// A checksum of the checkpoint that it belongs to. A [`legacy`](crate::legacy) checkpoint leaves the layout stale.
     #[prost(fixed32, tag = "1")]
     pub(super) checkpoint_sum: u32,
     /// The size of the current rows, and their tables.

@@ -7,8 +7,6 @@
 //! | [`RECENT`] | The last [steps](super::recent) |
 //! | [`LAYOUT`] | The [`Layout`](layout::Layout) |
 //! | [`CHECKPOINT`] | The format, the state's hash as 8 little-endian bytes, and the data of the checkpoint |
-//!
-//! A file of format 1 has no runs, so release 0.1.2 can use it.
 
 mod checked;
 mod layout;
@@ -62,8 +60,7 @@ pub(super) const FILE: &str = crate::env::state_dir::TABLES;
 pub(super) const MAX_RECENT_STEPS: usize = 1000;
 pub(super) const MAX_RECENT_BYTES: usize = 256 << 10;
 
-const WITHOUT_RUNS: u8 = 1;
-const WITH_RUNS: u8 = 2;
+const FORMAT: u8 = 2;
 
 const BASE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 const RECENT: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("recent");
@@ -89,8 +86,6 @@ pub(super) struct Checkpoint {
     pub(super) summary: Summary,
     pub(super) recent: Recent,
     pub(super) data: Vec<u8>,
-    /// No release that knows only format 1 can run any more.
-    pub(super) may_use_runs: bool,
 }
 
 /// Dropping it closes the file, even while its upkeep runs.
@@ -149,18 +144,16 @@ impl TableFile {
 
     /// Durably commits a checkpoint.
     pub(super) fn commit(&self, checkpoint: Checkpoint) -> Result<(), StateError> {
-        let Checkpoint { number, layers, summary, recent, data, may_use_runs } = checkpoint;
+        let Checkpoint { number, layers, summary, recent, data } = checkpoint;
         let began = Instant::now();
 
         let change = |writer: &mut Writer<'_>| {
             writer.layout.live_bytes = summary.bytes;
             writer.layout.tables = summary.to_stored();
-            writer.add(&layers, may_use_runs, self.0.is_space_low.get())?;
+            writer.add(&layers, self.0.is_space_low.get())?;
             writer.add_steps(recent)?;
 
-            let may_have_runs = may_use_runs || !writer.layout.runs.is_empty();
-            let format = if may_have_runs { WITH_RUNS } else { WITHOUT_RUNS };
-            let value = [&[format][..], &summary.hash.to_le_bytes(), &data].concat();
+            let value = [&[FORMAT][..], &summary.hash.to_le_bytes(), &data].concat();
             writer.transaction.open_table(CHECKPOINT)?.insert((), &*value)?;
             writer.layout.checkpoint_sum = opening::checksum(&value);
             Ok(summary)

@@ -16,7 +16,7 @@ use redb::{
 };
 
 use super::{
-    BASE, CHECKPOINT, FILE, LAYOUT, Result, Stored, WITH_RUNS, WITHOUT_RUNS,
+    BASE, CHECKPOINT, FILE, FORMAT, LAYOUT, Result, Stored,
     checked::{CheckedFile, Handle, as_writer},
     close, corrupted, guard,
     layout::{Layout, Sizes},
@@ -25,6 +25,7 @@ use super::{
 };
 use crate::{
     env::StateDir,
+    legacy::TABLES_WITHOUT_LAYOUT,
     state::Damaged,
     tables::{View, catalog::Summary, export::for_each_row},
 };
@@ -36,7 +37,7 @@ pub(super) struct StoredCheckpoint {
     hash: u64,
     pub(super) data: Vec<u8>,
     sum: u32,
-    may_have_runs: bool,
+    needs_layout: bool,
 }
 
 /// The checkpoint's data ends with its own CRC-32C, which a plain one of the whole would cancel out.
@@ -101,7 +102,7 @@ pub(super) fn read_checkpoint(
 ) -> Result<Option<StoredCheckpoint>, StateError> {
     let Some(value) = guard(file, || read_single(database, CHECKPOINT))? else { return Ok(None) };
 
-    let known = value.split_first().filter(|(format, _)| [WITHOUT_RUNS, WITH_RUNS].contains(format));
+    let known = value.split_first().filter(|(format, _)| [TABLES_WITHOUT_LAYOUT, FORMAT].contains(format));
     let (hash, data) = known
         .and_then(|(_, rest)| rest.split_first_chunk())
         .ok_or("the tables have an unknown format; run a newer release of quorate")?;
@@ -110,7 +111,7 @@ pub(super) fn read_checkpoint(
         hash: u64::from_le_bytes(*hash),
         data: data.to_vec(),
         sum: checksum(&value),
-        may_have_runs: value[0] == WITH_RUNS,
+        needs_layout: value[0] != TABLES_WITHOUT_LAYOUT,
     }))
 }
 
@@ -156,9 +157,9 @@ impl Opened {
             return Ok((layout, summary));
         }
 
-        // The layout is missing or stale, so release 0.1.2 has written the last checkpoint. That release writes no runs.
+        // The layout is missing or stale, which only a legacy checkpoint allows. All its rows are in the base.
         let summary = guard(&self.file, || count_rows(database))?;
-        if checkpoint.may_have_runs || summary.hash != checkpoint.hash {
+        if checkpoint.needs_layout || summary.hash != checkpoint.hash {
             return Err(Damaged("the rows do not belong to the checkpoint".into()).into());
         }
 

@@ -4,7 +4,7 @@
 //! and is raised before each transaction writes its first page. A transaction overwrites no page of the commit before
 //! it, so a copy is whole if its two counters are equal. Otherwise, as after some crashes, the file is verified.
 //!
-//! Each stamp is the counter and its CRC-32C, in little-endian bytes. Release 0.1.2 ignores both places.
+//! Each stamp is the counter and its CRC-32C, in little-endian bytes.
 
 use std::io;
 

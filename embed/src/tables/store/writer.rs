@@ -33,21 +33,13 @@ pub(super) struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     /// Writes the changes of a checkpoint, and folds in proportion to them.
-    pub(super) fn add(
-        &mut self,
-        layers: &[Arc<Layer>],
-        may_use_runs: bool,
-        is_space_low: bool,
-    ) -> Result<()> {
+    pub(super) fn add(&mut self, layers: &[Arc<Layer>], is_space_low: bool) -> Result<()> {
         let mut changes = layers.first().map(|first| Layer::clone(first)).unwrap_or_default();
         for layer in layers.iter().skip(1) {
             changes.absorb(layer);
         }
 
-        // A replay may pass the gate again, and the runs of its first pass would hide what it writes to the base.
-        let has_runs = !self.layout.runs.is_empty();
-        let are_runs_allowed = may_use_runs || has_runs;
-        if !are_runs_allowed || self.layout.needs_no_run(size_of_layer(&changes)) {
+        if self.layout.needs_no_run(size_of_layer(&changes)) {
             self.write_to_base(&changes)?;
             return Ok(());
         }

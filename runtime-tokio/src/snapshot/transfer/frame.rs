@@ -17,7 +17,7 @@
 //! | `4` chunk | sender | offset 8, data | |
 //! | `5` end | sender | | all chunks were sent |
 //! | `6` adopt | sender | header | pass this message to your core, since you have the snapshot |
-//! | `7` prepare | a node without an intact snapshot | base index 8, base term 8, term 8 | my base is committed: take a snapshot that includes it and send it to me; older releases refuse this as unreadable |
+//! | `7` prepare | a node without an intact snapshot | base index 8, base term 8, term 8 | my base is committed: take a snapshot that includes it and send it to me |
 //! | `16` accept | receiver | offset 8 | send the bytes from this offset |
 //! | `17` holds | receiver | header | it already has this snapshot, which is the offered one or newer |
 //! | `18` alive | receiver | byte count 8 | keepalive, with the bytes received so far |

@@ -7,10 +7,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::Index;
+use quorate_core::{
+    Index,
+    sessions::{Command, Reply},
+};
 use quorate_runtime_tokio::{
     Consistency, FeedError, FeedItem, Node, ProposeError, ReadError,
-    sessions::{self, Command, Failure, Propose, Reply, SessionError, Sessions},
+    sessions::{self, Failure, Propose, SessionError, Sessions},
     trace::{TraceContext, TraceId},
 };
 use tokio::{task::JoinHandle, time::timeout};

@@ -92,10 +92,10 @@ impl Auditor for Audit {
         _counts: &mut Counts,
     ) -> Verdict {
         let store = store(machine)?;
-        if let Some(request) = ExecuteRequest::from_command(command.clone()) {
+        if let Some(request) = super::request_in(command) {
             let reply = Reply::try_from(reply.clone()).map_err(|error| Broken("queue", error.to_string()))?;
             let response =
-                ExecuteResponse::from_reply(reply).map_err(|error| Broken("queue", error.to_string()))?;
+                ExecuteResponse::try_from(reply).map_err(|error| Broken("queue", error.to_string()))?;
             let fastest = now + (u128::from(now) * u128::from(self.drift) / 1_000_000) as u64 + jumped;
             self.follow(&request, &response, fastest)?;
             for operation in request.keys.iter().flat_map(|keys| &keys.success) {

@@ -3,9 +3,8 @@
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_coord::{
-    machine::Reply,
+    machine::{Command, Reply},
     pb::{
-        command::Author,
         etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request},
         messaging::{
             Acknowledge, AcknowledgeEntries, Append, ChangeVisibility, Content, EntryId, ExecuteRequest,
@@ -130,16 +129,15 @@ impl StatefulClients for Workers {
         self.drawn += 1;
         // The wall clocks of the proposing nodes disagree.
         let time_ms = 1_000_000 + self.drawn + random.below(20);
-        Op::Write(self.draw(client, random).into_command(Author::default(), time_ms, u64::MAX))
+        Op::Write(Command::messaging(self.draw(client, random), time_ms, u64::MAX).encode())
     }
 
     fn begun(&mut self, _client: usize, _op: &Bytes) {}
 
     fn ended(&mut self, _client: usize, op: &Bytes, reply: Option<&Bytes>) {
-        let Some(request) = ExecuteRequest::from_command(op.clone()) else { return };
+        let Some(request) = super::request_in(op) else { return };
         let Some(reply) = reply else { return remember(&mut self.retries, [op.clone()].into_iter()) };
-        let response =
-            Reply::try_from(reply.clone()).ok().and_then(|it| ExecuteResponse::from_reply(it).ok());
+        let response = Reply::try_from(reply.clone()).ok().and_then(|it| ExecuteResponse::try_from(it).ok());
         for (operation, outcome) in request.operations.into_iter().zip(response.unwrap_or_default().outcomes)
         {
             match (operation.target, outcome.result) {

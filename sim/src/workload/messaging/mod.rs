@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_coord::{
-    machine::{Command, Machine, NEWEST_VERSION},
+    machine::{Command, Machine},
     pb::{
-        command::{Author, MemberRecord, MembersChange, RaftMembers, members_change::Change},
+        command::Author,
         messaging::{
             CreateGroup, Empty, EntryId, ExecuteRequest, Operation, QueueChange, QueueInfo, QueueOperation,
             QueueSettings, StreamOperation, operation::Target, outcome::Result as Done,
@@ -22,7 +22,7 @@ use quorate_coord::{
         },
     },
 };
-use quorate_core::{Entry, EntryKind, Index, Instant, LogId, StateMachine as _, Term};
+use quorate_core::{Instant, Term};
 
 use super::{
     BackgroundTask, Extensions, Replica, Service,
@@ -51,14 +51,9 @@ pub(super) fn service(keys: u64, reads: f64) -> Service {
     Service { extensions: Some(extensions), ..service }
 }
 
-/// Returns a state at the newest cluster version, with the queues and the consumer group.
+/// Returns a state with the queues and the consumer group.
 fn initial() -> Machine {
     let mut machine = Machine::new();
-    let raft = RaftMembers { voters: vec![1], next_id: 2, ..RaftMembers::default() };
-    let record = MemberRecord { id: 1, format: NEWEST_VERSION, ..MemberRecord::default() };
-    for change in [Change::Raft(raft), Change::Record(record)] {
-        machine.apply_command(Command::Members(MembersChange { cluster: 1, term: 0, change: Some(change) }));
-    }
     let create = |name, dead_letter_queue: &str| {
         let (dead_letter_queue, max_receives) = (Some(dead_letter_queue.into()), Some(2));
         let settings = Some(QueueSettings { dead_letter_queue, max_receives, ..QueueSettings::default() });
@@ -67,9 +62,16 @@ fn initial() -> Machine {
     let (group, after) = (GROUP.into(), Some(EntryId::default()));
     let group = on_stream(Stream::CreateGroup(CreateGroup { group, after, create_stream: true }));
     let operations = [create(DEAD_LETTERS, ""), create(STANDARD, DEAD_LETTERS), create(FIFO, ""), group];
-    let payload = request(operations).into_command(Author::default(), 0, u64::MAX);
-    machine.apply(&Entry { id: LogId::new(Term(1), Index(1)), kind: EntryKind::Command, payload });
+    machine.apply_command(Command::messaging(request(operations), 0, u64::MAX));
     machine
+}
+
+/// Returns the request of a messaging command.
+fn request_in(payload: &Bytes) -> Option<ExecuteRequest> {
+    match Command::decode(payload.clone()) {
+        Ok(Command::Messaging(command)) => command.request,
+        _ => None,
+    }
 }
 
 fn on_queue(queue: &str, action: Queue) -> Operation {

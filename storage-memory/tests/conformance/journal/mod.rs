@@ -8,6 +8,7 @@
 mod bug;
 mod format;
 mod group;
+mod notes;
 mod snapshots;
 
 use std::{
@@ -71,6 +72,9 @@ pub struct Journal {
     shared: Arc<Shared>,
     file: DiskFile,
     end: u64,
+    stored: notes::Notes,
+    /// What the next commit stores.
+    notes: notes::Notes,
 }
 
 #[derive(Clone, Debug)]
@@ -115,7 +119,7 @@ impl Journal {
         let inner = Mutex::new(Inner { groups, removed: BTreeSet::new(), failed: false });
         let shared = Arc::new(Shared { disk: disk.clone(), bug, inner });
         let (file, end) = rewrite(&shared, &shared.lock()?.groups, &BTreeSet::new())?;
-        Ok(Self { shared, file, end })
+        Ok(Self { shared, file, end, stored: notes::Notes::default(), notes: notes::Notes::default() })
     }
 
     pub fn open(disk: &Disk, bug: Option<Bug>) -> Result<Self, Error> {
@@ -172,7 +176,14 @@ impl Journal {
             disk.remove(NEW)?;
         }
         let inner = Mutex::new(Inner { groups, removed, failed: false });
-        Ok(Self { shared: Arc::new(Shared { disk: disk.clone(), bug, inner }), file, end })
+        let notes = notes::Notes::load(disk)?;
+        Ok(Self {
+            shared: Arc::new(Shared { disk: disk.clone(), bug, inner }),
+            file,
+            end,
+            stored: notes.clone(),
+            notes,
+        })
     }
 
     /// Appends a record, durably.
@@ -428,7 +439,34 @@ impl Store for Journal {
             if Self::refused(error).is_none() {
                 self.shared.fail();
             }
-        })
+        })?;
+        self.settle()
+    }
+
+    fn settle(&mut self) -> Result<(), Error> {
+        if self.notes != self.stored {
+            self.notes.save(&self.shared.disk).inspect_err(|_| self.shared.fail())?;
+            self.stored = self.notes.clone();
+        }
+        Ok(())
+    }
+
+    fn set_commit_hint(&mut self, group: GroupId, index: quorate_core::Index) {
+        let hint = self.notes.hints.entry(group).or_default();
+        *hint = index.max(*hint);
+    }
+
+    fn commit_hint(&self, group: GroupId) -> quorate_core::Index {
+        self.stored.hints.get(&group).copied().unwrap_or_default()
+    }
+
+    fn metadata(&self) -> Option<Vec<u8>> {
+        Some(self.stored.metadata.clone())
+    }
+
+    fn set_metadata(&mut self, metadata: &[u8]) -> Result<(), Error> {
+        self.notes.metadata = metadata.to_vec();
+        self.settle()
     }
 
     fn reader(&self) -> JournalReader {

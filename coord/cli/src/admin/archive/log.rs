@@ -3,12 +3,10 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use prost::Message as _;
 use quorate::archive::Reader;
 use quorate_coord_api::pb::{
     command::{Author, auth_change::Change},
     etcdserverpb::{DeleteRangeRequest, RequestOp, TxnRequest, request_op::Request},
-    messaging::{ExecuteRequest, MessagingCommand},
 };
 use quorate_coord_machine::Command;
 use quorate_core::{EntryKind, Run};
@@ -85,15 +83,6 @@ pub(super) fn run(args: &Args) -> Result {
 
 /// Returns what a client has asked for, and who that was. Whether it succeeded is known only when it is applied.
 fn describe(payload: Bytes) -> Option<(String, Option<String>)> {
-    if let Some(request) = ExecuteRequest::from_command(payload.clone()) {
-        let author = MessagingCommand::decode(payload).ok()?.author;
-        let targets = request.operations.into_iter().filter_map(|operation| operation.target);
-        let operations = targets
-            .map(messaging::describe)
-            .map(|(kind, name, action)| format!("{kind} {} {action}", escape(name)));
-        return Some((list(operations.collect()), user_of(author)));
-    }
-
     let (command, author) = Command::decode_with_author(payload).ok()?;
     let write = match command {
         Command::Put(put) => format!("put {}", escape(put.key)),
@@ -103,13 +92,15 @@ fn describe(payload: Bytes) -> Option<(String, Option<String>)> {
         Command::LeaseGrant(grant) => format!("lease grant {:016x}", grant.id),
         Command::LeaseRevoke(revoke) => format!("lease revoke {:016x}", revoke.id),
         Command::Auth(auth) => describe_auth(&auth.change?),
-        Command::Recovered(_)
-        | Command::Tick(_)
-        | Command::LeaseRenew(_)
-        | Command::Alarm(_)
-        | Command::Members(_) => {
-            return None;
+        Command::Messaging(command) if !command.expires_streams => {
+            let targets = command.request?.operations.into_iter().filter_map(|operation| operation.target);
+            let operations = targets
+                .map(messaging::describe)
+                .map(|(kind, name, action)| format!("{kind} {} {action}", escape(name)));
+            list(operations.collect())
         }
+        // The cluster issues the others by itself.
+        _ => return None,
     };
     Some((write, user_of(author)))
 }

@@ -94,7 +94,7 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
         Node {
             id: member.id,
             learner: member.is_learner,
-            release: before.as_ref().ok().and_then(|it| it.release(&reports)).map(str::to_owned),
+            release: before.as_ref().ok().and_then(|it| it.release.clone()),
             backups: before.as_ref().ok().and_then(|it| it.backups),
             archive: before.as_ref().ok().and_then(|it| it.archive),
             endpoint: at.as_ref().map(ToString::to_string),

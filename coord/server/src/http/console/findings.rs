@@ -13,7 +13,9 @@ use tonic::Status;
 
 use super::{members::survey, node, rpc};
 use crate::{
-    doctor::{self, BackupState, Certificate, Facts, Finding, MessageSpace, Node, PAUSE, Releases, Scrape},
+    doctor::{
+        self, BackupState, Certificate, Facts, Finding, MessageSpace, Node, PAUSE, Scrape, read_release,
+    },
     expiry::Expiries,
     http::pages::Pages,
 };
@@ -42,7 +44,6 @@ async fn gather(pages: &Pages, request: &Parts) -> Result<Facts, Status> {
     let second = survey(context, request).await?;
     let status = Maintenance::status(context, rpc(request, StatusRequest {})).await?;
     let own_id = context.node.id().0;
-    let releases = Releases::read(own_id, status.metadata());
     let members = second.len();
     let nodes = second.into_iter().filter_map(|(member, now)| {
         let before = first.iter().find(|(earlier, _)| earlier.id == member.id)?.1.clone()?;
@@ -50,7 +51,7 @@ async fn gather(pages: &Pages, request: &Parts) -> Result<Facts, Status> {
             id: member.id,
             name: member.name,
             learner: member.is_learner,
-            release: releases.of(member.id).map(str::to_owned),
+            release: read_release(status.metadata()).filter(|_| member.id == own_id),
             backups: BackupState::read(BackupState::SCHEDULE, status.metadata())
                 .filter(|_| member.id == own_id),
             archive: BackupState::read(BackupState::ARCHIVE, status.metadata())

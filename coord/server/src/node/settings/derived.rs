@@ -15,7 +15,7 @@ use quorate::settings::{SECRET_VARIABLE, Trust};
 
 use super::{ROOT_PASSWORD_VARIABLE, Settings};
 use crate::{
-    Hosts, Limits, QUOTA_BYTES, TlsFiles,
+    Limits, QUOTA_BYTES, TlsFiles,
     node::{Address, Context as _, Error, ListenUrl, Result, listen, protocols, recording, values},
     upkeep::{AutoCompaction, COMPARE_EVERY},
 };
@@ -253,13 +253,13 @@ impl Settings {
 
     /// Returns the host names that this node advertises or is allowed to answer to, and those of its peers. No web page
     /// controls any of them.
-    pub(in crate::node) fn hosts(&self) -> Hosts {
+    pub(in crate::node) fn host_names(&self) -> Vec<String> {
         let mut names =
             [&self.advertise_client_urls[..], &self.allowed_hosts, self.advertise.as_slice(), &self.peers]
                 .concat();
         let own = self.launch.members.iter().filter(|member| Some(member.id) == self.id);
         names.extend(own.flat_map(|own| own.client.iter().chain([&own.peer])).cloned());
-        Hosts::new(&names)
+        names
     }
 
     /// Returns whether the node records metrics.

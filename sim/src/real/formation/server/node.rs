@@ -9,7 +9,7 @@ use quorate::{
 };
 use quorate_coord::machine::Machine;
 use quorate_coord_server::{
-    Cluster, Limits, Listener, Serving, serve_on,
+    Cluster, Limits, Listener, serve,
     upkeep::{AutoCompaction, Upkeep},
 };
 use quorate_core::{Frozen, Snapshot};
@@ -122,17 +122,18 @@ pub(super) async fn start(
     let member = member.await?;
     let upkeep = Upkeep::for_member(&member, settings.quota, settings.compaction);
     let cluster = Cluster { id: member.cluster_id(), members: Vec::new(), quota_bytes: settings.quota };
-    let serving =
-        Serving::simulated(member.survey(), settings.token_lifetime, settings.watch_progress, settings.quota);
     let (listener, connections) = mpsc::channel(64);
+    let mut options = quorate_coord_server::Options::new(vec![Listener::InProcess(connections)]);
+    options.limits = settings.limits;
+    options.survey = Some(member.survey());
+    options.token_lifetime = settings.token_lifetime;
+    options.watch_progress = settings.watch_progress;
+    options.message_quota = settings.quota;
     let (stopping, served) = (Arc::new(Flag::default()), Arc::new(Flag::default()));
     let (node, stops, has_served) = (member.raft().clone(), stopping.clone(), served.clone());
     run.spawn(async move {
         let stop = async { process.ended.unless(stops.wait()).await.unwrap_or_default() };
-        let listeners = vec![Listener::InProcess(connections)];
-        serve_on(node, cluster, listeners, None, settings.limits, serving, stop)
-            .await
-            .expect("the limits are valid");
+        serve(node, cluster, options, stop).await.expect("the limits are valid");
         has_served.set();
     });
     Ok(AnyNode::new(Server { member, listener, stopping, served, _upkeep: upkeep }))
@@ -152,7 +153,7 @@ impl Handle for Server {
     }
 
     fn version(&self) -> u32 {
-        Machine::VERSION
+        Machine::PROTOCOL
     }
 
     fn status(&self) -> Call<'_, Option<NodeStatus>> {
