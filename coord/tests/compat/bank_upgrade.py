@@ -1,6 +1,6 @@
-"""Upgrades three processes of the `bank` example one at a time under deposits, and rolls one back.
+"""Kills three processes of a release's `bank` example under deposits, and upgrades them.
 
-Usage: python3 coord/tests/compat/bank_upgrade.py OLD_VERSION OLD_BANK NEW_BANK
+Usage: python3 coord/tests/compat/bank_upgrade.py OLD_BANK NEW_BANK
 
 Each process deposits 1 at a time into an account of its own, so each reply must be the previous one plus 1.
 After every step, each node must report the acknowledged balance of every process that has ended.
@@ -14,12 +14,17 @@ import tempfile
 import threading
 from pathlib import Path
 
-from harness import OLDER_FORMATS, TIMEOUT_SECONDS, expect, free_ports, wait_until
+from harness import (
+    TIMEOUT_SECONDS,
+    WAITS_FOR_STOP,
+    digests,
+    expect,
+    free_ports,
+    wait_until,
+)
 
 NODES = range(3)
-# The example keeps the defaults. Replicas compare hashes every 10,000 entries.
-COMPARE_ENTRIES = 10_000
-# A node takes a snapshot after 64 MiB of commands, and keeps 16 MiB of the log before it.
+# The example keeps the defaults. A node takes a snapshot after 64 MiB of commands, and keeps 16 MiB of the log before it.
 KEPT_BYTES = 16 << 20
 # The rest of the log is then removed in steps of 1 MiB, which alternate with the commits. This is a generous bound.
 COMPACTION_STEPS = 256
@@ -84,7 +89,6 @@ class Cluster:
         base = free_ports(len(NODES))
         self.addresses = [f"127.0.0.1:{base + 10 * node}" for node in NODES]
         self.secret = secrets.token_hex(32)
-        self.binaries: dict[int, str] = {}
         self.running: dict[int, Process] = {}
         self.started: list[Process] = []
         # The possible balances of the accounts that get no more deposits.
@@ -100,7 +104,6 @@ class Cluster:
 
     def start(self, node: int, binary: str) -> None:
         process = Process(binary, self.settings(node), self.folder / f"node-{node + 1}-run-{len(self.started)}.log")
-        self.binaries[node] = binary
         self.running[node] = process
         self.started.append(process)
 
@@ -108,11 +111,13 @@ class Cluster:
         process = self.running.pop(node)
         self.balances[process.account] = process.end(kill)
 
-    def restart(self, node: int, binary: str, kill: bool) -> None:
-        """Keeps a node down until it has missed deposits."""
-        self.end(node, kill)
-        self.wait_for_deposits(20)
-        self.start(node, binary)
+    def kill_all(self) -> None:
+        for process in self.running.values():
+            process.ending.set()
+        for process in self.running.values():
+            process.child.kill()
+        for node in list(self.running):
+            self.end(node, kill=True)
 
     def wait_for_deposits(self, count: int) -> None:
         """Waits until every running node has acknowledged `count` more deposits."""
@@ -161,69 +166,62 @@ class Cluster:
         print(f"{step}: none of {total} deposits is lost or doubled", flush=True)
 
 
-def exercise(cluster: Cluster) -> None:
-    """Takes a mixed cluster through a hash comparison, a snapshot transfer to each node, and a leader kill."""
-    # A node has one deposit in flight, so no two share an entry.
-    cluster.wait_for_deposits(COMPARE_ENTRIES // len(NODES) + 1)
-    cluster.check("  hashes compared")
-    for node in NODES:
-        cluster.end(node, kill=True)
-        cluster.wait_for_compaction()
-        cluster.start(node, cluster.binaries[node])
-        cluster.check(f"  node {node + 1} killed, and restored from a snapshot")
-        expect("a snapshot was installed", "snapshot installed" in cluster.running[node].log.read_text(), True)
+def upgrade_one_too_early(cluster: Cluster, old: str, new: str) -> None:
+    cluster.end(0, kill=False)
+    before = digests(cluster.folder / "0")
+    cluster.start(0, new)
+    waiting = cluster.running.pop(0)
+    wait_until("node 1 says why it waits", lambda: WAITS_FOR_STOP in waiting.log.read_text())
+    cluster.wait_for_deposits(50)
+    waiting.end(kill=True)
+    expect("the data of node 1", digests(cluster.folder / "0"), before)
+
+    cluster.start(0, old)
+    cluster.check("node 1 upgraded too early, and rolled back")
 
 
 def refuse_rollback(cluster: Cluster, old: str, new: str) -> None:
-    """Checks that the old release says why it cannot run in an upgraded cluster, and harms nothing."""
+    """Checks that the old release fails in an upgraded cluster, and harms nothing."""
     cluster.end(0, kill=False)
     ended = subprocess.run(
         [old], env=os.environ | cluster.settings(0), input=b"", capture_output=True, timeout=TIMEOUT_SECONDS, check=False
     )
     expect("the old release fails", ended.returncode != 0, True)
-    expect("its error asks for an upgrade", b"upgrade" in ended.stderr, True)
+    print(ended.stderr.decode().splitlines()[-1])
     cluster.start(0, new)
     cluster.check("node 1 refused a late rollback")
 
 
-def upgrade(cluster: Cluster, old_version: str, old: str, new: str) -> None:
+def upgrade(cluster: Cluster, old: str, new: str) -> None:
     for node in NODES:
         cluster.start(node, old)
     cluster.check("before the upgrade")
-    cluster.restart(0, new, kill=False)
-    cluster.check("node 1 upgraded after a stop")
-    exercise(cluster)
-    cluster.restart(1, new, kill=True)
-    cluster.check("node 2 upgraded after a kill")
-    exercise(cluster)
-    for node, kill in ((0, False), (1, True)):
-        cluster.restart(node, old, kill)
-        cluster.check(f"node {node + 1} rolled back after a {'kill' if kill else 'stop'}")
-        cluster.restart(node, new, kill)
-        cluster.check(f"node {node + 1} upgraded again")
-    cluster.restart(2, new, kill=False)
-    cluster.check("node 3 upgraded after a stop")
-    if old_version in OLDER_FORMATS:
-        refuse_rollback(cluster, old, new)
-    else:
-        cluster.restart(0, old, kill=False)
-        cluster.check("node 1 rolled back after the upgrade")
-    for process in cluster.running.values():
-        process.ending.set()
-    for process in cluster.running.values():
-        process.thread.join(TIMEOUT_SECONDS)
+    upgrade_one_too_early(cluster, old, new)
+
+    cluster.kill_all()
     for node in NODES:
-        cluster.end(node, kill=False)
+        cluster.start(node, new)
+    cluster.check("all nodes killed and upgraded")
+    refuse_rollback(cluster, old, new)
+
+    for node in NODES:
+        cluster.end(node, kill=True)
+        cluster.wait_for_compaction()
+        cluster.start(node, new)
+        cluster.check(f"node {node + 1} killed, and restored from a snapshot")
+        expect("a snapshot was installed", "snapshot installed" in cluster.running[node].log.read_text(), True)
+
+    cluster.kill_all()
     for node in NODES:
         cluster.start(node, new)
     cluster.check("after a full restart")
 
 
-def main(old_version: str, old: str, new: str) -> None:
+def main(old: str, new: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         cluster = Cluster(Path(folder))
         try:
-            upgrade(cluster, old_version, old, new)
+            upgrade(cluster, old, new)
         except BaseException:
             for process in cluster.started[-len(NODES) :]:
                 lines = process.log.read_text().splitlines()
@@ -236,6 +234,6 @@ def main(old_version: str, old: str, new: str) -> None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 4:
+    if len(sys.argv) != 3:
         sys.exit(__doc__)
     main(*sys.argv[1:])

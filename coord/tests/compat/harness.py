@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -20,9 +21,8 @@ ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT_SECONDS = 300
 # Each node has this many consecutive ports. The first is for clients, and the second for peers.
 PORTS = 10
-# The releases whose `quorate` crate has older formats than the working tree's. They cannot return to a cluster once
-# all of its nodes are upgraded. Any other release must be able to.
-OLDER_FORMATS = ("0.1.1", "0.1.2")
+# What a node logs while it waits for the nodes of an earlier release to stop.
+WAITS_FOR_STOP = "it has not opened its data"
 
 os.environ["ETCDCTL_API"] = "3"
 
@@ -40,6 +40,11 @@ def wait_until(what: str, condition: Callable[[], object], pause: float = 0.05, 
 def expect(what: str, actual: object, expected: object) -> None:
     if actual != expected:
         sys.exit(f"FAILED: {what}: got {actual!r:.2000}, expected {expected!r:.2000}")
+
+
+def digests(folder: Path) -> dict[Path, int]:
+    """Returns a checksum of each file below `folder`."""
+    return {file: zlib.crc32(file.read_bytes()) for file in folder.rglob("*") if file.is_file()}
 
 
 def is_free(port: int) -> bool:

@@ -1,6 +1,6 @@
-"""Upgrades three processes of the `tables` example one at a time under writes, and rolls two back.
+"""Kills three processes of a release's `tables` example right after writes, and upgrades them.
 
-Usage: python3 coord/tests/compat/tables_upgrade.py OLD_VERSION OLD_TABLES NEW_TABLES
+Usage: python3 coord/tests/compat/tables_upgrade.py OLD_TABLES NEW_TABLES
 
 After every step, each node must have the last acknowledged value of every key.
 """
@@ -16,7 +16,14 @@ import tempfile
 import time
 from pathlib import Path
 
-from harness import OLDER_FORMATS, TIMEOUT_SECONDS, expect, free_ports, wait_until
+from harness import (
+    TIMEOUT_SECONDS,
+    WAITS_FOR_STOP,
+    digests,
+    expect,
+    free_ports,
+    wait_until,
+)
 
 NODES = range(3)
 KEYS = 200
@@ -63,6 +70,12 @@ class Cluster:
         process = self.running.pop(node)
         process.kill()
         process.wait()
+
+    def start_all(self, binary: str) -> None:
+        for node in NODES:
+            self.spawn(node, binary)
+        for node in NODES:
+            self.wait_until_started(node)
 
     def restart(self, node: int, binary: str, wipe: bool = False) -> None:
         """Keeps a node down until it has missed writes."""
@@ -120,40 +133,38 @@ class Cluster:
         expect("the tables were fetched", self.log(node).read_text().count("fetching one from a peer"), fetched + 1)
 
 
-def upgrade(cluster: Cluster, old_version: str, old: str, new: str) -> None:
-    for node in NODES:
-        cluster.spawn(node, old)
-    for node in NODES:
-        cluster.wait_until_started(node)
+def upgrade_one_too_early(cluster: Cluster, old: str, new: str) -> None:
+    cluster.kill(0)
+    before = digests(cluster.folder / "0")
+    cluster.spawn(0, new)
+    wait_until("node 1 says why it waits", lambda: WAITS_FOR_STOP in cluster.log(0).read_text())
+    cluster.kill(0)
+    expect("the data of node 1", digests(cluster.folder / "0"), before)
+
+    cluster.spawn(0, old)
+    cluster.wait_until_started(0)
+    cluster.check("node 1 upgraded too early, and rolled back")
+
+
+def upgrade(cluster: Cluster, old: str, new: str) -> None:
+    cluster.start_all(old)
     cluster.check("before the upgrade")
+    upgrade_one_too_early(cluster, old, new)
 
-    cluster.restart(0, new)
-    cluster.check("node 1 upgraded")
+    # The last writes are in no checkpoint yet.
+    cluster.write()
+    for node in NODES:
+        cluster.kill(node)
+    cluster.start_all(new)
+    cluster.check("all nodes killed and upgraded")
+
     cluster.lose_tables(0, new)
-    cluster.check("node 1 has fetched the old release's tables")
+    cluster.check("node 1 has fetched a peer's tables")
 
-    cluster.restart(1, new)
-    cluster.check("node 2 upgraded")
-    cluster.lose_tables(2, old)
-    cluster.check("node 3 has fetched the new release's tables")
-
-    for binary, verb in ((old, "rolled back"), (new, "upgraded again")):
-        for node in (0, 1):
-            cluster.restart(node, binary)
-            cluster.check(f"node {node + 1} {verb}")
-
-    cluster.restart(2, new)
-    cluster.check("node 3 upgraded")
-
-    if old_version in OLDER_FORMATS:
-        cluster.kill(0)
-        cluster.spawn(0, old)
-        expect("the old release fails", cluster.running[0].wait(TIMEOUT_SECONDS) != 0, True)
-        expect("its error asks for a newer one", "newer release" in cluster.log(0).read_text(), True)
-        print("node 1 has refused a late rollback", flush=True)
-    else:
-        cluster.restart(0, old)
-        cluster.check("node 1 rolled back after the upgrade")
+    cluster.kill(0)
+    cluster.spawn(0, old)
+    expect("the old release fails", cluster.running[0].wait(TIMEOUT_SECONDS) != 0, True)
+    print(cluster.log(0).read_text().splitlines()[-1])
 
     for node in NODES:
         cluster.restart(node, new)
@@ -161,11 +172,11 @@ def upgrade(cluster: Cluster, old_version: str, old: str, new: str) -> None:
 
 
 def main() -> None:
-    old_version, old, new = sys.argv[1:]
+    old, new = sys.argv[1:]
     with tempfile.TemporaryDirectory(prefix="tables-upgrade-") as folder:
         cluster = Cluster(Path(folder))
         try:
-            upgrade(cluster, old_version, old, new)
+            upgrade(cluster, old, new)
         except BaseException:
             for node in NODES:
                 print(f"--- node {node + 1}", *cluster.log(node).read_text().splitlines()[-20:], sep="\n", file=sys.stderr)

@@ -1,11 +1,10 @@
-"""Upgrades a three-node cluster one node at a time under write load, in the recommended mode and with manual identity.
+"""Stops a three-node cluster of a release under load and upgrades it.
 
-Usage: python3 coord/tests/compat/rolling_upgrade.py OLD_VERSION OLD_BINARY NEW_BINARY
+Usage: python3 coord/tests/compat/server_upgrade.py OLD_VERSION OLD_BINARY NEW_BINARY
 
-In both mixed clusters an old and a new node each take the lead, send a snapshot to a follower of the other
-version, and are then killed. After every step, each node must hold every acknowledged write
-at the revision it was acknowledged with, and all nodes must have the same hash of their whole state, which includes
-busy queues and a stream.
+Before that, one node is upgraded too early. Afterwards, one returns with the old release. Neither may do harm.
+After every step, each node must hold every acknowledged write at the revision it was acknowledged with, and all nodes
+must have the same hash of their whole state, which includes busy queues and a stream.
 """
 
 import base64
@@ -18,7 +17,17 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from harness import TIMEOUT_SECONDS, Quorate, ask, expect, running, wait_until
+from harness import (
+    TIMEOUT_SECONDS,
+    WAITS_FOR_STOP,
+    Quorate,
+    ask,
+    digests,
+    expect,
+    fetch,
+    running,
+    wait_until,
+)
 
 NODES = range(3)
 SNAPSHOT_ENTRIES = 100
@@ -44,9 +53,12 @@ def on_stream(**action: object) -> dict[str, Any]:
 class MixedCluster(Quorate):
     """A cluster in which each node has its own binary and its own writer."""
 
+    refusal = WAITS_FOR_STOP
+
     def prepare(self) -> None:
         super().prepare()
         self.binaries = [self.program for _ in NODES]
+        self.has_messaging = False
         # Key, value and revision of the writes that each node acknowledged.
         self.acknowledged: list[list[tuple[str, str, str]]] = [[] for _ in NODES]
         # A node's writer holds its lock during each step.
@@ -64,7 +76,7 @@ class MixedCluster(Quorate):
             with self.steps[node]:
                 if reply := ask(self.ports[node], "/v3/kv/put", key=key, value=value):
                     self.acknowledged[node].append((key, value, reply["header"]["revision"]))
-                if count % 2:
+                if self.has_messaging and count % 2:
                     self.use_messaging(node, count // 2)
 
     def create_messaging(self) -> None:
@@ -73,6 +85,7 @@ class MixedCluster(Quorate):
             settings = {"dead_letter_queue": f"dead{kind}", "max_receives": 2, "visibility_seconds": 1}
             operations += [on_queue(f"dead{kind}", create={}), on_queue(f"jobs{kind}", create={"settings": settings})]
         wait_until("the queues are created", lambda: execute(self.ports[0], *operations))
+        self.has_messaging = True
 
     def use_messaging(self, node: int, count: int) -> None:
         """Of every three messages, one is deleted. The others are always released or time out, and become dead letters."""
@@ -98,7 +111,7 @@ class MixedCluster(Quorate):
             wait_until(f"{step.strip()}: the nodes have the same state", agree)
 
     def accepts_stream_limit(self) -> bool:
-        """A limit needs cluster version 4."""
+        """The first two releases lack this."""
         return any("stream" in outcome for outcome in execute(self.ports[0], on_stream(set_max_bytes=1 << 20)))
 
     def check_messaging_was_used(self) -> None:
@@ -121,26 +134,17 @@ class MixedCluster(Quorate):
 
         wait_until(f"node {node + 1} takes a snapshot", taken)
 
-    def restart(self, node: int, how: signal.Signals, snapshot_from: int | None = None) -> None:
-        """Keeps a node down until it has missed writes, or needs a snapshot from the given node."""
+    def end(self, node: int, how: signal.Signals) -> None:
         self.processes[node].send_signal(how)
-        status = self.processes[node].wait(TIMEOUT_SECONDS)
-        if status != (0 if how == signal.SIGTERM else -how):
-            sys.exit(f"FAILED: node {node + 1} exited with status {status} after {how.name}")
-        if snapshot_from is not None:
-            self.wait_for_compaction(snapshot_from)
-        self.wait_for_writes((node + 1) % len(NODES), 20)
+        expected = 0 if how == signal.SIGTERM else -how
+        expect(f"the exit status of node {node + 1}", self.processes[node].wait(TIMEOUT_SECONDS), expected)
+
+    def begin(self, node: int, binary: str) -> None:
+        self.binaries[node] = binary
         self.processes[node] = self.start_node(node)
 
-    def transfer_leadership(self, node: int) -> None:
-        member = self.status(node)["header"]["member_id"]
-
-        def transferred() -> bool:
-            command = [self.binaries[node], "move-leader", member, "--endpoints", ",".join(self.endpoints)]
-            subprocess.run(command, check=False, stdout=subprocess.DEVNULL)
-            return all(self.status(other).get("leader") == member for other in NODES)
-
-        wait_until(f"node {member} leads", transferred)
+    def count_in_log(self, text: str) -> int:
+        return (self.folder / "log").read_text(errors="replace").count(text)
 
     def read(self, node: int) -> set[tuple[str, str, str]]:
         """Reads every key from the node's own replica, linearizably."""
@@ -171,6 +175,8 @@ class MixedCluster(Quorate):
 class ManualCluster(MixedCluster):
     """Nodes with the ids, certificates and `node.toml` files that `quorate dev` of the old release wrote."""
 
+    refusal = "no transport version in common"
+
     def prepare(self) -> None:
         super().prepare()
         dev = self.run([self.program, "dev", "--data", self.folder / "data", "--base-port", str(self.ports[0])])
@@ -185,50 +191,81 @@ class ManualCluster(MixedCluster):
         return [self.binaries[node], "serve", "--config", self.data(node) / "node.toml"]
 
 
-def upgrade(cluster: MixedCluster, old_version: str, binary: str) -> None:
-    # A mixed cluster must refuse the commands that the old release lacks, and keep accepting the others.
-    has_stream_limits = old_version != "0.1.1"
-    cluster.create_messaging()
-    if has_stream_limits:
-        wait_until("the old cluster accepts a stream limit", cluster.accepts_stream_limit)
+def upgrade_one_too_early(cluster: MixedCluster, old: str, new: str) -> None:
+    cluster.end(0, signal.SIGTERM)
+    before = digests(cluster.data(0))
+    cluster.begin(0, new)
+    wait_until("node 1 says why it cannot serve", lambda: cluster.count_in_log(cluster.refusal))
+    cluster.wait_for_writes(1, 50)
+    cluster.end(0, signal.SIGTERM)
+
+    # A node with manual identity meets its peers only once it has opened its store.
+    if isinstance(cluster, ManualCluster):
+        cluster.begin(0, new)
+        wait_until("node 1 runs", lambda: fetch(cluster.ports[0], "GET", "/version"))
+        return
+    expect("the data of node 1", digests(cluster.data(0)), before)
+
+    cluster.begin(0, old)
+    cluster.check("node 1 upgraded too early, and rolled back")
+
+
+def upgrade_all(cluster: MixedCluster, old: str, new: str) -> None:
+    for node, how in zip(NODES, (signal.SIGKILL, signal.SIGTERM, signal.SIGKILL), strict=True):
+        cluster.end(node, how)
+    for node in (0, 1):
+        cluster.begin(node, new)
+    cluster.wait_for_writes(0, 20)
+
+    cluster.begin(2, old)
+    cluster.wait_for_writes(0, 200)
+    expect("the old node serves", cluster.answers(cluster.ports[2]), False)
+    cluster.processes[2].kill()
+    cluster.processes[2].wait()
+
+    cluster.begin(2, new)
+    cluster.check("all nodes upgraded, the last after a start of the old release")
+
+
+def upgrade(cluster: MixedCluster, old_version: str, old: str, new: str) -> None:
+    if old_version != "0.1.0":
+        cluster.create_messaging()
+    cluster.wait_for_compaction(0)
     cluster.check("before the upgrade")
-    for node, how in zip(NODES, (signal.SIGTERM, signal.SIGKILL, signal.SIGTERM), strict=True):
-        cluster.binaries[node] = binary
-        cluster.restart(node, how)
-        cluster.check(f"node {node + 1} upgraded after {how.name}")
-        if node == NODES[-1]:
-            break
-        for version, leader, follower in (("old", node + 1, node), ("new", node, node + 1)):
-            cluster.transfer_leadership(leader)
-            cluster.check(f"  {version} leader")
-            cluster.restart(follower, signal.SIGKILL, snapshot_from=leader)
-            cluster.check(f"  {version} leader, follower killed")
-            cluster.restart(leader, signal.SIGKILL)
-            cluster.check(f"  {version} leader killed")
-        if has_stream_limits:
-            wait_until("a mixed cluster accepts a stream limit", cluster.accepts_stream_limit)
-        else:
-            expect("a mixed cluster accepts a stream limit", cluster.accepts_stream_limit(), False)
+
+    upgrade_one_too_early(cluster, old, new)
+    upgrade_all(cluster, old, new)
+
+    if not cluster.has_messaging:
+        cluster.create_messaging()
+    expect("the upgraded cluster accepts a stream limit", cluster.accepts_stream_limit(), True)
+    for node in NODES:
+        other = (node + 1) % len(NODES)
+        cluster.end(node, signal.SIGKILL)
+        cluster.wait_for_writes(other, 100)
+        cluster.wait_for_compaction(other)
+        cluster.begin(node, new)
+        cluster.check(f"node {node + 1} killed")
     cluster.check_messaging_was_used()
-    wait_until("the upgraded cluster accepts a stream limit", cluster.accepts_stream_limit)
-    cluster.check("after the upgrade")
+    expect("nodes that have replaced themselves", cluster.count_in_log("rejoin under a new id"), 0)
 
 
 def main(old_version: str, old: str, new: str) -> None:
-    for kind in (MixedCluster, ManualCluster):
-        with running(kind, old, len(NODES)) as cluster, ThreadPoolExecutor(len(NODES)) as pool:
-            stop = threading.Event()
-            writers = [pool.submit(cluster.write, node, stop) for node in NODES]
-            try:
-                upgrade(cluster, old_version, new)
-            finally:
-                stop.set()
-            for writer in writers:
-                writer.result()
-            cluster.stop()
-            cluster.start()
-            cluster.check_writes("after a full restart")
-            subprocess.run([new, "hash", "--endpoints", ",".join(cluster.endpoints)], check=True)
+    # The first release has only manual identity.
+    kind = ManualCluster if old_version == "0.1.0" else MixedCluster
+    with running(kind, old, len(NODES)) as cluster, ThreadPoolExecutor(len(NODES)) as pool:
+        stop = threading.Event()
+        writers = [pool.submit(cluster.write, node, stop) for node in NODES]
+        try:
+            upgrade(cluster, old_version, old, new)
+        finally:
+            stop.set()
+        for writer in writers:
+            writer.result()
+        cluster.stop()
+        cluster.start()
+        cluster.check_writes("after a full restart")
+        subprocess.run([new, "hash", "--endpoints", ",".join(cluster.endpoints)], check=True)
 
 
 if __name__ == "__main__":
