@@ -72,8 +72,8 @@
 //!
 //! The header holds the store's identity (cluster, node and format version) and two slots for the watermark.
 //!
-//! Every format is versioned. An unknown version is rejected with an error that lists the known ones. A store
-//! of version 4 is upgraded to version 5 when it is opened.
+//! Every format is versioned. An unknown version is rejected with an error that lists the known ones. An older
+//! store is upgraded when it is opened.
 
 mod archive;
 mod database;

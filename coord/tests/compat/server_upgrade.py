@@ -250,9 +250,30 @@ def upgrade(cluster: MixedCluster, old_version: str, old: str, new: str) -> None
     expect("nodes that have replaced themselves", cluster.count_in_log("rejoin under a new id"), 0)
 
 
+def refuse_late_rollback(old: str, new: str) -> None:
+    """Without a snapshot, only the store's version keeps the old release from skipping the new entries."""
+    with running(Quorate, old, 1) as cluster:
+        cluster.stop()
+        cluster.program = new
+        cluster.start()
+        expect("a write", bool(ask(cluster.ports[0], "/v3/kv/put", key=encode("a"), value=encode("1"))), True)
+        cluster.stop()
+
+        cluster.program = old
+        expect("the old release fails", cluster.start_node(0).wait(TIMEOUT_SECONDS) != 0, True)
+        expect("it names the version", "unknown version" in cluster.end_of_log(), True)
+
+        cluster.program = new
+        cluster.start()
+        expect("the write", ask(cluster.ports[0], "/v3/kv/range", key=encode("a"))["kvs"][0]["value"], encode("1"))
+
+
 def main(old_version: str, old: str, new: str) -> None:
     # The first release has only manual identity.
     kind = ManualCluster if old_version == "0.1.0" else MixedCluster
+    if kind is MixedCluster:
+        refuse_late_rollback(old, new)
+
     with running(kind, old, len(NODES)) as cluster, ThreadPoolExecutor(len(NODES)) as pool:
         stop = threading.Event()
         writers = [pool.submit(cluster.write, node, stop) for node in NODES]

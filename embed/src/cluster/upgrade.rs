@@ -34,7 +34,9 @@ pub(super) async fn until_peers_have_stopped(presence: &Presence) {
         let outdated = answers.iter().find(|(_, answer)| answer.as_ref().is_err_and(|why| why == OUTDATED));
         let Some((address, _)) = outdated.filter(|_| !is_upgraded) else { return };
 
-        let why = format!("it has not opened its data, because of the node at {address}: {OUTDATED}");
+        let why = format!(
+            "it has not opened its data, because of the node at {address}: {OUTDATED}. Or start that release here again"
+        );
         presence.settings.health.waiting(&why);
         if reminder.is_due(&why) {
             error!("this node is waiting: {why}");

@@ -469,13 +469,15 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        // Replicas start with their own initial states, and read an older member list in different ways.
-        let is_comparable = self.members.protocol() >= Self::OLDEST_PROTOCOL && !self.is_forming();
-        if self.has_given_up || !is_comparable {
+        // Replicas start with their own initial states.
+        if self.has_given_up || self.is_forming() {
             return None;
         }
 
-        let members = u64::from(crc32c::crc32c(&self.members.encode_to_vec()));
+        // An older member list depends on whether it was replayed or read from a snapshot.
+        let is_list_comparable = self.members.protocol() >= Self::OLDEST_PROTOCOL;
+        let members =
+            if is_list_comparable { u64::from(crc32c::crc32c(&self.members.encode_to_vec())) } else { 0 };
         Some(self.current_hash()?.contents ^ members ^ (u64::from(self.version()) << 32))
     }
 

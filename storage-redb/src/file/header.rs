@@ -22,9 +22,10 @@ use crate::{Error, Fact, Identity, legacy};
 /// The size of the header. The journal and then the database follow it.
 pub(crate) const HEADER_LEN: u64 = 16 << 10;
 
-/// The file format version that this release writes.
-const VERSION: u32 = 5;
-const KNOWN: &str = "4 and 5";
+/// The file format version that this release writes. It also rises if the entries get a meaning that the previous release
+/// would silently skip, so that it refuses the store instead.
+const VERSION: u32 = 6;
+const KNOWN: &str = "4 to 6";
 
 const MAGIC: &[u8; 16] = b"quorate store\r\n\x1a";
 const IDENTITY_LEN: usize = 16 + 4 + 16 + 8 + MAX_FORMERLY * 16 + 4 + 4;

@@ -179,7 +179,7 @@ fn interrupted_format_upgrade_can_be_retried() {
         assert_eq!((recovered.hard_state.term, recovered.last), (Term(4), Index(5)), "step {step}");
         store.close().unwrap();
         let version = &Files::of_disk(&disk).0["quorate.store"][16..20];
-        assert_eq!(version, 5_u32.to_le_bytes());
+        assert_eq!(version, 6_u32.to_le_bytes());
     });
     assert!(images > 3, "{images}");
 }

@@ -319,7 +319,7 @@ fn inspection_reports_a_store_without_modifying_it() {
     let found = Inspection::of(&killed).unwrap();
     assert!(Files::of_dir(&killed) == before);
     assert!(found.is_sound(), "{found:?}");
-    assert_eq!((found.identity, found.formerly, found.format), (IDENTITY, None, 5));
+    assert_eq!((found.identity, found.formerly, found.format), (IDENTITY, None, 6));
     assert_eq!(found.newest_commit, 4);
     let [group] = &found.groups[..] else { panic!("one group") };
     assert_eq!((group.base, group.last, group.entries), (id(2, 6), id(2, 10), 4));

@@ -111,12 +111,12 @@ fn unknown_version_error_lists_the_supported_versions() {
     let node = dir.path().join("node");
     store.close().unwrap();
     let file = fs::OpenOptions::new().write(true).open(node.join("quorate.store")).unwrap();
-    file.write_all_at(&6_u32.to_le_bytes(), 16).unwrap();
+    file.write_all_at(&7_u32.to_le_bytes(), 16).unwrap();
     for error in [RedbStore::open(&node, IDENTITY).unwrap_err(), RedbStore::identity_in(&node).unwrap_err()] {
-        assert!(matches!(error, Error::UnknownVersion { found: 6, .. }));
+        assert!(matches!(error, Error::UnknownVersion { found: 7, .. }));
         let file = node.join("quorate.store");
         let expected = format!(
-            "unknown version 6 of the store's file ({}); this release knows 4 and 5. Run the release that wrote it, or a newer one",
+            "unknown version 7 of the store's file ({}); this release knows 4 to 6. Run the release that wrote it, or a newer one",
             file.display()
         );
         assert_eq!(error.to_string(), expected);

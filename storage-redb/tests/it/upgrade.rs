@@ -43,6 +43,7 @@ fn commands(store: &RedbStore, indexes: RangeInclusive<u64>) -> Vec<Vec<u8>> {
 fn replays_the_journal_of_a_killed_version_4_store() {
     let dir = written_by(4);
     let mut store = RedbStore::open(dir.path(), IDENTITY).unwrap();
+    assert_eq!(format(dir.path()), 6, "earlier releases must refuse it before anything is appended");
     assert_eq!(store.groups().unwrap(), [GroupId(0), GroupId(7)]);
     let found = store.recover(GroupId(0)).unwrap();
     assert_eq!(found.hard_state, HardState { term: Term(4), vote: Some(NodeId(2)) });
