@@ -255,7 +255,8 @@ async fn new_commands_wait_for_the_cluster_version() {
     }
     // The leader records the initial members.
     nodes.values_mut().for_each(Served::keep);
-    leader(&nodes).await;
+    let has_begun = async || nodes[&1].node.read(Machine::version).await == Ok(OLDEST_VERSION);
+    until("the first command is applied", has_begun).await;
     let write = |n: u32| -> bytes::Bytes {
         let op = Some(Op::Put(put("a", &n.to_string())));
         command::Command { version: next, op, ..Default::default() }.encode_to_vec().into()
