@@ -7,7 +7,7 @@
 //! | --- | --- | --- |
 //! | 0.1.1 | 2 | It has no initial state and no versions. Snapshot 1 |
 //! | 0.1.2 | 3 | States are not confirmed in the log, but by a [`RecordedHash`]. A step cannot fail, a switch is one entry that also fires timers, and a row's hash counts default variants. Snapshot 2, tables 1 |
-//! | 0.1.3 | 4 | A cluster begins as in 0.1.2. It confirms states from *the gate*, an entry of its own. Snapshot 3 |
+//! | 0.1.3 | 4 | A cluster begins as in 0.1.2. It confirms states from *the gate*, an entry of its own. Snapshot 3, archive 1 |
 //!
 //! All three pack a member's protocol and its application's version into one number. They also ran beside each other, so
 //! some of their entries had an effect only if every member was new enough.
@@ -27,6 +27,9 @@ const PROTOCOL_OF_0_1_3: u32 = 4;
 
 /// The format of tables that 0.1.2 has written. It has no runs, and its layout is missing or stale.
 pub(crate) const TABLES_WITHOUT_LAYOUT: u8 = 1;
+
+/// Begins each object that 0.1.3 has archived. The rest has the present layout.
+pub(crate) const ARCHIVE_MAGIC: &str = "quorate archive 1\n";
 
 /// The hash of the application's state after a committed entry, from the node file. A replay must reproduce it.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]

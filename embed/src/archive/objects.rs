@@ -9,10 +9,11 @@ use bytes::Bytes;
 use tokio::task::spawn_blocking;
 
 use super::{Bucket, Cipher, names::Name};
-use crate::settings::escape::escape;
+use crate::{legacy, settings::escape::escape};
 
-/// The number is the version of all formats in an archive.
-const MAGIC: &str = "quorate archive 1\n";
+/// The number is the version of all formats in an archive. It also rises if the entries get a meaning that the previous
+/// release would silently skip, so that it refuses to restore them instead.
+const MAGIC: &str = "quorate archive 2\n";
 
 /// A service's error may be a whole page.
 const MAX_ERROR_CHARS: usize = 700;
@@ -131,7 +132,8 @@ impl Objects {
         let plaintext = decrypted.map_err(ReadError::Unavailable)?;
         let plaintext = Bytes::from(plaintext.map_err(|why| self.damaged(cluster, name, &why))?);
 
-        let Some(named) = plaintext.strip_prefix(MAGIC.as_bytes()) else {
+        let after = |magic: &str| plaintext.strip_prefix(magic.as_bytes());
+        let Some(named) = after(MAGIC).or_else(|| after(legacy::ARCHIVE_MAGIC)) else {
             return Err(unusable("has an unknown format. Use a newer release of quorate"));
         };
         match named.strip_prefix(format!("{text}\n").as_bytes()) {

@@ -100,6 +100,19 @@ fn index_at(archive: &Archive, time: SystemTime) -> Option<u64> {
 
 // ---- reading ----
 
+#[tokio::test]
+async fn objects_have_format_2_and_those_of_format_1_are_read() {
+    let objects = archive_of(&[]).await.objects;
+    let name = Name::Segment(SegmentName { first: 2, last: 2, time: 1, key: 1 });
+    let with_format = |format: u32| Bytes::from(format!("quorate archive {format}\n{}\nx", name.text(1)));
+    assert_eq!(objects.seal(1, name, vec!["x".into()]).await.unwrap(), with_format(2));
+
+    for (format, is_known) in [(1, true), (2, true), (3, false)] {
+        objects.put(1, name, with_format(format)).await.unwrap();
+        assert_eq!(objects.get(1, name).await.is_ok(), is_known, "format {format}");
+    }
+}
+
 /// Adds a full backup of `index` at `second`. Each later entry has a mark: the earliest and the latest second of its commit.
 async fn add_chain(archive: &Archive, index: u64, second: u64, segments: &[&[(u64, u64)]]) {
     let put = async |name, pieces| {
