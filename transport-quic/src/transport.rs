@@ -191,6 +191,13 @@ impl QuicTransport {
         }
     }
 
+    /// Dials every peer once, before [`Transport::start`]. Returns those that answer, and whether each has a transport
+    /// version in common with this node.
+    pub async fn compare_versions(&self) -> Vec<(NodeId, bool)> {
+        let Some(endpoint) = self.shared.listener.endpoint().clone() else { return Vec::new() };
+        dial::compare_versions(&self.shared, &endpoint).await
+    }
+
     /// Returns the current statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {

@@ -24,7 +24,6 @@ from harness import (
     ask,
     digests,
     expect,
-    fetch,
     running,
     wait_until,
 )
@@ -52,8 +51,6 @@ def on_stream(**action: object) -> dict[str, Any]:
 
 class MixedCluster(Quorate):
     """A cluster in which each node has its own binary and its own writer."""
-
-    refusal = WAITS_FOR_STOP
 
     def prepare(self) -> None:
         super().prepare()
@@ -175,8 +172,6 @@ class MixedCluster(Quorate):
 class ManualCluster(MixedCluster):
     """Nodes with the ids, certificates and `node.toml` files that `quorate dev` of the old release wrote."""
 
-    refusal = "no transport version in common"
-
     def prepare(self) -> None:
         super().prepare()
         dev = self.run([self.program, "dev", "--data", self.folder / "data", "--base-port", str(self.ports[0])])
@@ -195,15 +190,9 @@ def upgrade_one_too_early(cluster: MixedCluster, old: str, new: str) -> None:
     cluster.end(0, signal.SIGTERM)
     before = digests(cluster.data(0))
     cluster.begin(0, new)
-    wait_until("node 1 says why it cannot serve", lambda: cluster.count_in_log(cluster.refusal))
+    wait_until("node 1 says why it cannot serve", lambda: cluster.count_in_log(WAITS_FOR_STOP))
     cluster.wait_for_writes(1, 50)
     cluster.end(0, signal.SIGTERM)
-
-    # A node with manual identity meets its peers only once it has opened its store.
-    if isinstance(cluster, ManualCluster):
-        cluster.begin(0, new)
-        wait_until("node 1 runs", lambda: fetch(cluster.ports[0], "GET", "/version"))
-        return
     expect("the data of node 1", digests(cluster.data(0)), before)
 
     cluster.begin(0, old)

@@ -12,7 +12,7 @@ use super::{
     LOST_QUORUM, Settings,
     address::Address,
     moved,
-    protocol::{Answer, Status, statuses},
+    protocol::{Answer, OUTDATED, Status, outdated, statuses},
     state::State,
 };
 use crate::{error::Stopped, members::Record};
@@ -112,6 +112,10 @@ fn as_founder(state: &State, members: &[(&Address, &Status)]) -> Option<State> {
 
 /// Decides for an empty node that has found no cluster.
 fn form(settings: &Settings, state: &State, answers: &[Answer]) -> Step {
+    if let Some(address) = outdated(answers) {
+        return Step::Wait(format!("it can't join the node at {address}: {OUTDATED}"));
+    }
+
     let own_address = settings.advertise.as_ref();
     let lists_itself = own_address.is_some_and(|own| settings.peers.contains(own));
     let lists_only_others = !settings.peers.is_empty() && !lists_itself;
@@ -210,6 +214,16 @@ mod tests {
 
     fn member(cluster: u64, has_leader: bool) -> Option<Status> {
         Some(Status { cluster, id: 1, has_leader, ..Status::default() })
+    }
+
+    #[test]
+    fn a_node_says_that_it_cannot_join_an_earlier_release() {
+        let settings = Settings::for_test("a:1", &PEERS.join(","));
+        let answers = [(address("b:1"), Err("no response".into())), (address("c:1"), Err(OUTDATED.into()))];
+        let Step::Wait(why) = decide(&settings, &State { token: 9, ..State::default() }, &answers) else {
+            panic!()
+        };
+        assert!(why.starts_with("it can't join the node at c:1: it runs an earlier release"), "{why}");
     }
 
     #[track_caller]

@@ -1,6 +1,7 @@
 //! A member whose id the operator assigns. It writes no node file, probes no peers, and never replaces itself.
 
 use std::{
+    any::Any,
     fs::{self, File},
     path::{Path, PathBuf},
     sync::Arc,
@@ -9,6 +10,7 @@ use std::{
 use quorate_core::{GroupId, Membership, NodeId};
 use quorate_runtime_tokio::{self as runtime, AnyMachine};
 use quorate_storage_redb::{self as storage, Identity, RedbStore};
+use quorate_transport_quic::QuicTransport;
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
@@ -16,6 +18,7 @@ use super::{
     AnyMember, RaftBuilder, Settings,
     presence::Presence,
     system::{self, STORE_CACHE},
+    upgrade,
 };
 use crate::{
     env::{BoxedFuture, state_dir::Contents},
@@ -93,6 +96,12 @@ async fn run(
     let environment = system::environment(dir.clone(), Contents::Nothing, None, None, None).await?;
     let presence = Presence::load(settings, environment).await?;
 
+    // If the store cannot be read, opening it says why, and changes nothing.
+    let needs_upgrade = matches!(RedbStore::needs_upgrade(&dir), Ok(true));
+    if let Some(transport) = quic_transport(&options.peers).filter(|_| needs_upgrade) {
+        upgrade::until_configured_peers_have_stopped(&presence, transport).await;
+    }
+
     // Opening can take seconds, during which the transport must keep answering peers.
     let path = dir.clone();
     let opened = spawn_blocking(move || {
@@ -132,6 +141,11 @@ pub(super) fn stop_reason(dir: &Path, id: NodeId, expelled: Expelled) -> Stopped
         warn!(%error, "this store must not be used again, but the marker file can't be written");
     }
     reason
+}
+
+fn quic_transport(peers: &Peers) -> Option<&QuicTransport> {
+    let Peers::Managed(transport) = peers else { return None };
+    (&**transport as &dyn Any).downcast_ref()
 }
 
 /// Returns the voters at the start of the new store's log.

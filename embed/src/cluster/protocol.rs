@@ -291,6 +291,12 @@ pub(super) async fn ask_all(network: &Arc<dyn Network>, requests: Vec<(Address, 
     answers
 }
 
+/// Returns the first peer that has answered with an earlier release.
+pub(super) fn outdated(answers: &[Answer]) -> Option<&Address> {
+    let is_outdated = |(_, answer): &&Answer| answer.as_ref().is_err_and(|why| why == OUTDATED);
+    answers.iter().find(is_outdated).map(|(address, _)| address)
+}
+
 /// Returns the answers that hold a status.
 pub(super) fn statuses(answers: &[Answer]) -> impl Iterator<Item = (&Address, &Status)> + Clone {
     answers.iter().filter_map(|(address, status)| Some((address, status.as_ref().ok()?)))

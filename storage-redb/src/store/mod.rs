@@ -28,7 +28,7 @@ use crate::{
         writer::{LogTable, Staged},
     },
     error::from_redb,
-    file::header::{Slot, write_watermark},
+    file::header::{Owner, Slot, write_watermark},
     journal::Journal,
     poison::Poison,
     snapshots::Catalog,
@@ -179,7 +179,15 @@ impl RedbStore {
     /// # Errors
     /// If the file cannot be read or is not a store of a known version.
     pub fn identity_in(dir: impl AsRef<Path>) -> Result<Option<Identity>, Error> {
-        open::identity_in(dir.as_ref())
+        Ok(open::owner_of(dir.as_ref())?.map(|owner| owner.identity))
+    }
+
+    /// Returns whether `dir` has a store that opening would upgrade, after which the release that wrote it refuses it.
+    ///
+    /// # Errors
+    /// As [`RedbStore::identity_in`].
+    pub fn needs_upgrade(dir: impl AsRef<Path>) -> Result<bool, Error> {
+        Ok(open::owner_of(dir.as_ref())?.is_some_and(Owner::is_old))
     }
 
     /// Locks the existing directory `dir` for a node, which may have no open store while it waits for its peers.

@@ -319,13 +319,13 @@ fn upgrade(medium: &dyn StorageBackend, owner: Owner) -> Result<(), Error> {
     medium.sync_data().map_err(io)
 }
 
-pub(crate) fn identity_in(dir: &Path) -> Result<Option<Identity>, Error> {
+pub(crate) fn owner_of(dir: &Path) -> Result<Option<Owner>, Error> {
     let io = |source| Error::Io { doing: "looking for a store", source };
     if !dir.join(FILE).try_exists().map_err(io)? {
         return Ok(None);
     }
     let name = dir.join(FILE).display().to_string();
-    owner_in(&medium::open_read_only(dir)?, &name).map(|owner| Some(owner.identity))
+    owner_in(&medium::open_read_only(dir)?, &name).map(Some)
 }
 
 /// Reads the file's identity. A store is renamed into place only after that is written, so a missing identity

@@ -9,7 +9,11 @@ use std::{
 };
 
 use quinn::{Connection, ConnectionError, Endpoint};
-use tokio::time::{sleep, timeout};
+use quorate_core::NodeId;
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 use tracing::debug;
 
 use crate::{
@@ -29,16 +33,20 @@ use crate::{
 /// Starts the task that dials the peer whenever it has an address and no connection, unless one is running.
 pub(crate) fn start(shared: &Arc<Shared>, endpoint: &Endpoint, peer: &Arc<Peer>) {
     if peer.needs_dialler() {
-        let dialler = Dialler {
-            shared: shared.clone(),
-            endpoint: endpoint.clone(),
-            peer: peer.clone(),
-            lookups: Lookups::default(),
-            last: None,
-            unanswered: 0,
-        };
-        shared.tasks.spawn(dialler.keep_connected());
+        shared.tasks.spawn(Dialler::new(shared, endpoint, peer).keep_connected());
     }
+}
+
+/// Dials every peer once. Returns those that answer, and whether each has a transport version in common with this node.
+pub(crate) async fn compare_versions(shared: &Arc<Shared>, endpoint: &Endpoint) -> Vec<(NodeId, bool)> {
+    let mut attempts = JoinSet::new();
+    for peer in shared.all_peers() {
+        attempts.spawn(Dialler::new(shared, endpoint, &peer).compare_versions());
+    }
+
+    let mut answers: Vec<_> = attempts.join_all().await.into_iter().flatten().collect();
+    answers.sort_unstable();
+    answers
 }
 
 struct Dialler {
@@ -59,6 +67,11 @@ const FRESH_PORT_EVERY: u32 = 3;
 const CONNECT_FAILED: &str = "can't connect to the peer";
 
 impl Dialler {
+    fn new(shared: &Arc<Shared>, endpoint: &Endpoint, peer: &Arc<Peer>) -> Self {
+        let (shared, endpoint, peer) = (shared.clone(), endpoint.clone(), peer.clone());
+        Self { shared, endpoint, peer, lookups: Lookups::default(), last: None, unanswered: 0 }
+    }
+
     /// Runs until the transport stops or the peer is evicted.
     async fn keep_connected(mut self) {
         let (stop, evicted) = (self.shared.stop.clone(), self.peer.evicted.clone());
@@ -145,6 +158,26 @@ impl Dialler {
         self.unanswered = self.unanswered.wrapping_add(u32::from(is_unanswered || fresh.is_some()));
     }
 
+    async fn compare_versions(mut self) -> Option<(NodeId, bool)> {
+        let address = self.peer.address().borrow().clone()?;
+        let max_wait = self.shared.limits.dial_timeout;
+
+        for candidate in reachable(self.resolve(&address).await?, self.shared.listener.sockets.local) {
+            let connecting = timeout(max_wait, self.connect(&self.endpoint, &address, candidate));
+            let Ok(Some(connection)) = connecting.await else { continue };
+
+            let is_compatible = version::agreed(&connection).is_some();
+            if is_compatible {
+                connection.close(Code::Shutdown.number(), b"the node is not running");
+            } else {
+                // The peer logs this.
+                version::report_mismatch(&connection, max_wait).await;
+            }
+            return Some((self.peer.id, is_compatible));
+        }
+        None
+    }
+
     /// Opens a fresh port if the next attempt should use one.
     fn fresh_port(&self) -> Option<Endpoint> {
         if self.unanswered % FRESH_PORT_EVERY != FRESH_PORT_EVERY - 1 {
@@ -182,6 +215,24 @@ impl Dialler {
 
     /// Makes one connection attempt to one of the socket addresses of `named`.
     async fn dial(&self, endpoint: &Endpoint, named: &PeerAddress, address: SocketAddr) -> Option<Link> {
+        let shared = &self.shared;
+        let connection = self.connect(endpoint, named, address).await?;
+
+        let Some(version) = version::agreed(&connection) else {
+            let why = version::report_mismatch(&connection, shared.limits.dial_timeout).await;
+            self.peer.warn(&address, CONNECT_FAILED, &why);
+            return None;
+        };
+        Some(Link::new(connection, shared.id, version, &shared.limits))
+    }
+
+    /// Runs the TLS handshake, and checks the peer's certificate.
+    async fn connect(
+        &self,
+        endpoint: &Endpoint,
+        named: &PeerAddress,
+        address: SocketAddr,
+    ) -> Option<Connection> {
         let (shared, peer) = (&*self.shared, &*self.peer);
         let name = if shared.listener.uses_claims() {
             claim::server_name(shared.cluster, shared.id, peer.id)
@@ -220,12 +271,7 @@ impl Dialler {
             connection.close(Code::Identity.number(), why.as_bytes());
             return None;
         }
-        let Some(version) = version::agreed(&connection) else {
-            let why = version::report_mismatch(&connection, shared.limits.dial_timeout).await;
-            peer.warn(&address, CONNECT_FAILED, &why);
-            return None;
-        };
-        Some(Link::new(connection, shared.id, version, &shared.limits))
+        Some(connection)
     }
 
     fn check_identity(&self, connection: &Connection) -> Result<(), String> {

@@ -447,13 +447,17 @@ pub(crate) fn client_endpoint(protocols: &[&[u8]], mut tls: rustls::ClientConfig
 
 /// A bare server with the given certificate, which asks nobody for theirs.
 pub(crate) fn raw_server(listen: SocketAddr, shows: &Issued) -> quinn::Endpoint {
+    raw_server_that_speaks(PROTOCOL, listen, shows)
+}
+
+pub(crate) fn raw_server_that_speaks(protocol: &[u8], listen: SocketAddr, shows: &Issued) -> quinn::Endpoint {
     let mut tls = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_no_client_auth()
         .with_single_cert(chain(shows), key(shows))
         .unwrap();
-    tls.alpn_protocols = vec![PROTOCOL.to_vec()];
+    tls.alpn_protocols = vec![protocol.to_vec()];
     let config = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls).unwrap()));
     quinn::Endpoint::server(config, listen).unwrap()
 }

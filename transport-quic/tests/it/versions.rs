@@ -1,8 +1,11 @@
 //! Peers with another transport version.
 
 use quorate_core::NodeId;
+use quorate_transport_quic::QuicTransport;
 
-use crate::common::{Cluster, eventually, raw_client_that_speaks, raw_connection, warned, within};
+use crate::common::{
+    Cluster, eventually, raw_client_that_speaks, raw_connection, raw_server_that_speaks, warned, within,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_sides_of_a_mismatch_learn_the_versions_and_what_to_do() {
@@ -38,4 +41,20 @@ async fn tls_refuses_unknown_alpn_protocols() {
         let from = format!("from={}", client.local_addr().unwrap());
         warned(&["refusing a connection", &from, "none of the transport versions [6]"]).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transport_compares_versions_before_it_starts() {
+    let cluster = Cluster::of(4);
+    let _current = cluster.start(2);
+    let issued = cluster.ca.issue(NodeId(3)).unwrap();
+    let outdated = raw_server_that_speaks(b"quorate/none", cluster.options(3).listen, &issued);
+    tokio::spawn(async move {
+        let connection = outdated.accept().await.unwrap().await.unwrap();
+        connection.accept_uni().await.unwrap();
+    });
+
+    let transport = QuicTransport::bind(cluster.options(1)).unwrap();
+    let answers = within("it has asked all peers", transport.compare_versions()).await;
+    assert_eq!(answers, [(NodeId(2), true), (NodeId(3), false)]);
 }
