@@ -204,8 +204,8 @@ impl Process<'_> {
         let mut started = None;
         let is_ready = tokio::select! {
             ready = self.starter.start(&mut started) => ready.map(|()| true),
-            // A manual start waits for no peer, and its operator must know whether the store was created.
-            why = self.stop.wait(), if self.settings.id.is_none() => {
+            // A first manual start waits for no peer, and its operator must know whether the store was created.
+            why = self.stop.wait(), if self.settings.launch.first_start.is_none() => {
                 info!(%why, "stopped while starting");
                 Ok(false)
             }
