@@ -147,7 +147,8 @@ async fn ask_about_cluster<S: Subject>(referee: &Referee, node: &Node<S>) -> quo
     let began = referee.run.now();
     let is_ready = node.is_ready().await;
     let status = node.status().await;
-    let is_sound = referee.is_sound_since(began) && !referee.known().buffers.has_short_queues;
+    let buffers = referee.known().buffers;
+    let is_sound = referee.is_sound_since(began) && !buffers.has_short_queues;
     referee.run.digest(&is_ready);
 
     let (version, panics) = {
@@ -156,7 +157,11 @@ async fn ask_about_cluster<S: Subject>(referee: &Referee, node: &Node<S>) -> quo
     };
     let is_true = !status.is_diverged && status.failed_steps <= panics && node.version() <= version;
     referee.require("status", is_true, || format!("after {panics} panics at version {version}: {status:?}"));
-    referee.require("status", is_ready || !is_sound, || format!("a sound node is not ready: {status:?}"));
+
+    // With tiny buffers a follower drops appends, and can fall more than an election timeout behind.
+    let must_be_ready = is_sound && !buffers.are_tiny;
+    referee
+        .require("status", is_ready || !must_be_ready, || format!("a sound node is not ready: {status:?}"));
 
     let members = node.members().await?;
     let is_whole = members.len() == referee.plan.founders && members.iter().all(|member| member.is_voter);
