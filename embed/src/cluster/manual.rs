@@ -191,7 +191,7 @@ fn open(dir: &Path, identity: Identity) -> Result<RedbStore> {
     }
 
     let options = storage::Options::default().cache_bytes(STORE_CACHE);
-    RedbStore::open_with(options, dir, identity).map_err(|error| explain(dir, &error))
+    upgrade::open_store(options, dir, identity).map_err(|error| explain(dir, &error))
 }
 
 fn explain(dir: &Path, error: &storage::Error) -> Error {

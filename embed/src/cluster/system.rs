@@ -296,7 +296,7 @@ impl Disk for Directory {
 
     fn open(&self, identity: Identity) -> BoxFuture<Result<RedbStore, storage::Error>> {
         let options = storage::Options::default().cache_bytes(STORE_CACHE);
-        self.run(move |dir, _| RedbStore::open_with(options, dir, identity))
+        self.run(move |dir, _| super::upgrade::open_store(options, dir, identity))
     }
 
     fn state(&self) -> Option<Arc<dyn StateDir>> {
