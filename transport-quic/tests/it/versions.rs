@@ -50,8 +50,10 @@ async fn a_transport_compares_versions_before_it_starts() {
     let issued = cluster.ca.issue(NodeId(3)).unwrap();
     let outdated = raw_server_that_speaks(b"quorate/none", cluster.options(3).listen, &issued);
     tokio::spawn(async move {
-        let connection = outdated.accept().await.unwrap().await.unwrap();
-        connection.accept_uni().await.unwrap();
+        // Node 2 dials it too.
+        while let Some(incoming) = outdated.accept().await {
+            tokio::spawn(async move { incoming.await?.accept_uni().await });
+        }
     });
 
     let transport = QuicTransport::bind(cluster.options(1)).unwrap();
