@@ -486,7 +486,8 @@ impl LogReader for JournalReader {
         if bug == Some(Bug::ReadTwice) && load.last > load.first {
             let middle = quorate_core::Index((load.first.0 + load.last.0) / 2);
             let head = self.0.lock()?.group(id)?.load(&Load { last: middle, ..*load }, bug);
-            std::thread::yield_now();
+            // A yield alone may not let the writer run, if the machine is busy.
+            std::thread::sleep(std::time::Duration::from_millis(1));
             let tail = self.0.lock()?.group(id)?.load(&Load { first: middle.next(), ..*load }, bug);
             return Ok(match (head, tail) {
                 (Loaded::Entries(head), Loaded::Entries(tail)) if load.max_bytes > 1 << 20 => {
