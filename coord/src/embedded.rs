@@ -15,13 +15,13 @@
 //! # }
 //! ```
 //!
-//! For a cluster, give the [`builder()`] an address, peers and a secret.
+//! For a cluster, give the [`builder()`] an address, peers and a secret. Its backups, archive, restore and health handle
+//! work as for an application, and so does `quorate cluster`.
 
 use std::{io, ops::Deref, time::Duration};
 
-use quorate::cluster::{Member, restarting};
 pub use quorate::{Builder, Error, Stopped, builder};
-use quorate_coord_server::{self as server, Cluster, Listener, QUOTA_BYTES};
+use quorate_coord_server::{self as server, Config, Listener, QUOTA_BYTES, Server};
 use tokio::{
     io::duplex,
     sync::{mpsc, oneshot},
@@ -30,8 +30,7 @@ use tokio::{
 
 use crate::{
     client::{self, Client},
-    machine::Machine,
-    upkeep::{AutoCompaction, Upkeep},
+    upkeep::AutoCompaction,
 };
 
 /// How much history is kept for watches and reads at past revisions.
@@ -44,8 +43,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 #[derive(Debug)]
 pub struct Embedded {
     client: Client,
-    member: Member<Machine>,
-    _upkeep: Upkeep,
+    node: Server,
     stop_serving: oneshot::Sender<()>,
     server: JoinHandle<()>,
 }
@@ -56,13 +54,10 @@ pub struct Embedded {
 /// # Errors
 /// As [`Builder::start`].
 pub async fn start(builder: Builder) -> Result<Embedded, Error> {
-    let member = restarting(|| async {
-        let member = builder.clone().start_member(Machine::new, |runtime| runtime).await?;
-        let Err(stopped) = member.until_ready().await else { return Ok(member) };
-        member.shutdown().await;
-        Err(stopped.into())
-    });
-    let member = member.await?;
+    let auto_compaction = Some(AutoCompaction::Periodic(RETENTION));
+    let config = Config { quota_bytes: QUOTA_BYTES, auto_compaction, waits_for_quorum: true };
+    let node = server::start(builder, config, |runtime| runtime).await?;
+
     let (connect, connections) = mpsc::channel(1);
     let dial = move |_| {
         let (connect, (own, other)) = (connect.clone(), duplex(BUFFER_BYTES));
@@ -74,20 +69,17 @@ pub async fn start(builder: Builder) -> Result<Embedded, Error> {
     let client = client::Options::new()
         .connect_in_process([1], dial)
         .map_err(|error| Error::Start(error.to_string()))?;
-    let upkeep = Upkeep::for_member(&member, QUOTA_BYTES, Some(AutoCompaction::Periodic(RETENTION)));
-    let cluster = Cluster { id: member.cluster_id(), members: Vec::new(), quota_bytes: QUOTA_BYTES };
-    let (node, (stop_serving, stop)) = (member.raft().clone(), oneshot::channel());
-    let server = tokio::spawn(async move {
-        let options = server::Options::new(vec![Listener::InProcess(connections)]);
-        let stop = async {
-            let _dropped = stop.await;
-        };
-        let served = server::serve(node, cluster, options, stop);
+    let (stop_serving, stop) = oneshot::channel();
+    let options = server::Options::new(vec![Listener::InProcess(connections)]);
+    let served = node.serve(Vec::new(), options, async {
+        let _dropped = stop.await;
+    });
+    let server = tokio::spawn(async {
         if let Err(error) = served.await {
             tracing::error!(%error, "cannot serve the in-process client");
         }
     });
-    Ok(Embedded { client, member, _upkeep: upkeep, stop_serving, server })
+    Ok(Embedded { client, node, stop_serving, server })
 }
 
 impl Embedded {
@@ -99,15 +91,16 @@ impl Embedded {
 
     /// Waits until the node stops by itself, for example because it was removed, and returns the reason.
     pub async fn stopped(&self) -> Stopped {
-        self.member.stopped().await
+        self.node.member.stopped().await
     }
 
     /// Waits until dropped leases and locks are released, and stops the node gracefully.
     pub async fn shutdown(self) {
+        self.node.member.begin_stopping();
         self.client.settled().await;
         drop(self.stop_serving);
         let _ended = self.server.await;
-        self.member.shutdown().await;
+        self.node.member.shutdown().await;
     }
 }
 

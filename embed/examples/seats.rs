@@ -1,7 +1,8 @@
 //! Seat reservations with expiring holds: timers, events, a leader's task, health, backups and a simulation.
 //!
-//! Each line of input is a request: `hold 7 ada 60000` (seat, customer, milliseconds), `buy 7 ada`, `seats`, `status`
-//! or `backup FILE`. The node stops at the end of its input. To start from a backup, set `RESTORE=FILE`.
+//! Each line of input is a request: `hold 7 ada 60000` (seat, customer, milliseconds), `buy 7 ada`, `seats`, `status`,
+//! `backup FILE` or `resume`. The node stops at the end of its input. To start from a backup, set `RESTORE=FILE`. Such a
+//! cluster sends no invoices until `resume`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -122,9 +123,11 @@ async fn answer(node: &Node<Hall>, request: &str) -> Result<String, Box<dyn Erro
         ["seats"] => return Ok(node.read(|hall| format!("{hall:?}")).await?),
         ["status"] => return Ok(format!("ready: {}, {:?}", node.is_ready().await, node.status().await)),
         ["backup", file] => return Ok(node.backup(file).await.map(|()| "saved".to_owned())?),
+        ["resume"] => return Ok(node.resume().await.map(|()| "resumed".to_owned())?),
         _ => {
             return Err(
-                "expected `hold SEAT WHO MS`, `buy SEAT WHO`, `seats`, `status` or `backup FILE`".into()
+                "expected `hold SEAT WHO MS`, `buy SEAT WHO`, `seats`, `status`, `backup FILE` or `resume`"
+                    .into(),
             );
         }
     };

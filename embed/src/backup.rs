@@ -17,5 +17,6 @@ pub use crate::{
         backup_file::{is_application, write_archive},
         partial::{Partial, Unpublished, refuse_existing},
     },
-    node::backup::{Progress, Schedule, verify_state},
+    formation::system::note_restore,
+    node::backup::verify_state,
 };

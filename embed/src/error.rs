@@ -119,12 +119,6 @@ impl Error {
     }
 }
 
-const JOIN_OTHER: &str = "It has accepted no write. Start it again, and it joins that cluster";
-
-const CHOOSE_CLUSTER: &str = "No data was changed. To keep the peer's cluster, start this node with an empty \
-    directory. To keep this node's, start the other cluster's nodes with empty directories. To keep both, remove the \
-    nodes of each from the other's peer lists and members";
-
 pub(crate) const ROLL_BACK: &str = "To roll back a release whose state a majority has confirmed, go on from that \
     state: start one node after another with `adopt_confirmed_state(true)`";
 
@@ -135,7 +129,7 @@ const REMOVE_CAUSE: &str = "Remove the cause, and start the node again. If the d
     move it away first, and the node gets the state from a peer";
 
 const REPLACE_STATE: &str = "Check the disk, and start the node again: it keeps the damaged files, and gets the state \
-    from a peer. A node without peers needs a backup";
+    from a peer. If it has none and does not start, restore a backup, or run `quorate cluster recover`";
 
 /// Why a node has stopped.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -178,27 +172,30 @@ pub enum Stopped {
         /// The address of the node that has this id.
         original: String,
     },
-    /// A peer belongs to another cluster, which goes on serving. The node has kept its data.
+    /// The node has formed a cluster alone, and a peer belongs to another. The node has kept its data.
     #[error(
-        "this node has stopped serving, because its peer {peer} belongs to another cluster. {}",
-        if *.can_join { JOIN_OTHER } else { CHOOSE_CLUSTER }
+        "this node has a cluster of its own, and its peer {peer} belongs to another cluster. No data was changed. To join \
+         that one, start this node with an empty directory. To keep this node's data, start the others with empty \
+         directories. To keep both, take the nodes of each off the other's peer lists and members"
     )]
     #[non_exhaustive]
     OtherCluster {
         /// The peer's address.
         peer: String,
-        /// Whether the node is alone and has accepted no write, so that its next start joins the other cluster.
-        can_join: bool,
     },
-    /// This node was restored, and a peer belongs to a cluster that was not restored from the same backup. The node
-    /// has kept its data.
+    /// The node's cluster has been replaced by a restore or a recovery. The node has kept its data, and never starts on it
+    /// again.
     #[error(
-        "this node and its peer {peer} were not restored from the same backup with the same options. {CHOOSE_CLUSTER}"
+        "this node's cluster has been replaced: {peer} runs a later restore or recovery of it, which lacks the last \
+         {lost_entries} entries of this node's log. No data was changed. To join it, start this node with an empty \
+         directory. To go on from this node's data instead, stop that cluster, and recover this node"
     )]
     #[non_exhaustive]
-    OtherBackup {
-        /// The peer's address.
+    Superseded {
+        /// The address of a node of the later timeline.
         peer: String,
+        /// How many entries of this node's log that timeline lacks. They may hold acknowledged writes.
+        lost_entries: u64,
     },
     /// The node's release is older than the cluster's [version](crate::App::VERSION).
     #[error(
@@ -294,7 +291,7 @@ impl Stopped {
     /// Returns whether starting the node again makes it replace its former self.
     #[must_use]
     pub const fn is_lost_state(&self) -> bool {
-        matches!(self, Self::LostState(_) | Self::OtherCluster { can_join: true, .. })
+        matches!(self, Self::LostState(_))
     }
 }
 

@@ -65,6 +65,24 @@ pub(crate) fn convert_update(update: &mut Update, confirms: bool) {
     }
 }
 
+/// An entry of 0.1.3, which says whether a member's disk is full.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct SpaceReport {
+    #[prost(uint64, tag = "1")]
+    node: u64,
+    #[prost(bool, tag = "2")]
+    is_full: bool,
+}
+
+impl SpaceReport {
+    pub(crate) fn apply(self, full_disks: &mut Vec<u64>) {
+        full_disks.retain(|other| *other != self.node);
+        if self.is_full {
+            full_disks.push(self.node);
+        }
+    }
+}
+
 /// Returns whether a piece of the initial state had no effect, because a member may have run 0.1.1.
 pub(crate) fn ignores_initial_state(list: &MemberList) -> bool {
     is_old_list(list) && lowest_protocol(list) < PROTOCOL_OF_0_1_2

@@ -147,12 +147,16 @@ mod replica;
 pub mod tables;
 
 #[cfg(feature = "node")]
-pub mod archive;
-#[cfg(feature = "node")]
 mod state;
 
 #[cfg(feature = "node")]
 pub mod cluster;
+
+#[cfg(feature = "node")]
+pub mod archive;
+
+#[cfg(feature = "node")]
+mod formation;
 
 #[cfg(feature = "node")]
 mod env;

@@ -54,8 +54,8 @@
 //!
 //! - Each item is delivered **at least once**. It is repeated if the leader changes before its removal, so let the
 //!   receiver ignore an id that it has seen.
-//! - Every attempt has the same id. Each outbox counts from 1. A cluster that was restored from a backup uses the ids
-//!   after that backup again, for other items.
+//! - Every attempt has the same id. Each outbox counts from 1. After a restore or a recovery, new ids jump above all that
+//!   the lost cluster can have used, and deliveries wait for [`Node::resume`].
 //! - First attempts begin in the order of the ids, but run concurrently. An item that fails is overtaken.
 //! - An item is retried until it succeeds. To give it up, return `Ok`, or remove it in a command.
 

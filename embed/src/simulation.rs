@@ -3,7 +3,7 @@
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::{Entry, StateError};
+use quorate_core::{Entry, LogId, NodeId, StateError};
 use serde::{Serialize, de::DeserializeOwned};
 
 pub use crate::{
@@ -19,7 +19,9 @@ use crate::{
         envelope::{Envelope, Stamp},
         hash::{self, StateHash},
     },
-    replica::Replica,
+    formation,
+    members::control::micros,
+    replica::{Control, Replica},
     state::{Adapter, DiskMachine, Machine, Replicate, Service, Switch, events::Publisher, sinks::Sinks},
     tables::{Rows, TableService, Tables},
 };
@@ -97,7 +99,7 @@ pub fn unordered_hash<T: Serialize>(value: &T) -> Option<u64> {
 
 /// Returns the time from the last entry until all timers are due, if any are pending.
 pub fn until_all_timers_due<S: Replicate>(replica: &Replica<S::Machine>) -> Option<Duration> {
-    S::PrivateAdapter::parts(replica.machine())?.executor.timeline.until_all_due()
+    S::PrivateAdapter::parts(replica.machine())?.executor.timing.until_all_due()
 }
 
 /// Encodes a command as [`Node::propose`](crate::Node::propose) does.
@@ -114,6 +116,19 @@ pub fn encode_command<T: Serialize + DeserializeOwned>(command: &T) -> Result<By
 /// If it encodes a failure, or is not a reply of `S`.
 pub fn decode_reply<S: Replicate>(reply: Bytes) -> Result<S::Reply, Error> {
     S::PrivateAdapter::decode(reply)
+}
+
+/// Returns the node file with which a restore or a recovery at the time `now` leaves a directory. `recovered_log` is where
+/// the log ended before a recovery.
+#[must_use]
+pub fn pending_file(cluster: u64, id: NodeId, now: Duration, recovered_log: LogId) -> Vec<u8> {
+    formation::state::pending_file(cluster, id, micros(now), recovered_log)
+}
+
+/// Returns the log entry that records the recovery of an application's `cluster`.
+#[must_use]
+pub fn recovery_record(cluster: u64) -> Bytes {
+    Control::Recovered(cluster).into()
 }
 
 /// Returns the version of the release `S`.

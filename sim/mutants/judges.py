@@ -140,7 +140,7 @@ class Simulator:
 
     def cargo(self, mutants: Sequence[Mutant]) -> list[str]:
         used = {mutant.header.get(key) for mutant in mutants for key in ("stack", "workload")}
-        embed = {"formation", "upgrade", "learner", "divergence", "restore", "rollback", "lasting"}
+        embed = {"formation", "upgrade", "learner", "divergence", "restore", "timelines", "rollback", "lasting"}
         embed |= {"service", "tables", "archive"}
         needs = {"real": {"real"}, "coord": {"coord", "leases", "messaging"}, "embed": embed}
         needs["server"] = {"server"}

@@ -253,6 +253,30 @@ pub(crate) fn replay(
     Ok(added)
 }
 
+/// Returns the entries of `group` in the consecutive intact records after commit `flushed`, for a damaged store.
+pub(crate) fn runs_after(medium: &dyn StorageBackend, len: u32, group: GroupId, flushed: u64) -> Vec<Run> {
+    let (mut at, end) = (HEADER_LEN, HEADER_LEN.saturating_add(u64::from(len)));
+    let (mut runs, mut previous) = (Vec::new(), None);
+
+    while let Ok(Some((number, writes))) = read_record(medium, at, end) {
+        let is_next = previous.map_or(number > flushed, |previous: u64| number == previous.saturating_add(1));
+        if !is_next {
+            break;
+        }
+
+        let mut rest = Cursor(&writes);
+        while !rest.0.is_empty() {
+            if parse_hint(&mut rest).is_none() {
+                let Ok((id, _, written)) = parse_write(&mut rest, "") else { return runs };
+                runs.extend(written.into_iter().filter(|_| id == group));
+            }
+        }
+        previous = Some(number);
+        at = at.saturating_add((HEAD as u64).saturating_add(writes.len() as u64));
+    }
+    runs
+}
+
 /// Returns the commit number and body of the record at `at`, if it is valid.
 fn read_record(medium: &dyn StorageBackend, at: u64, end: u64) -> Result<Option<(u64, Vec<u8>)>, Error> {
     let io = |source| Error::Io { doing: "reading the journal", source };

@@ -85,6 +85,7 @@ mod legacy;
 mod offline;
 mod options;
 mod poison;
+mod remains;
 mod snapshots;
 mod store;
 
@@ -99,6 +100,8 @@ pub use inspect::{GroupInspection, Inspection, Inspector, SnapshotInspection};
 pub use offline::Forced;
 pub use options::{Identity, Options};
 pub use quorate_core::Reclaimed;
+#[doc(hidden)]
+pub use remains::{Beginning, Remains};
 pub use snapshots::{RedbSnapshotReader, RedbSnapshotWriter, RedbSnapshots, SnapshotFiles};
 pub use store::RedbStore;
 

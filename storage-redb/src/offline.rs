@@ -4,7 +4,7 @@
 use std::{path::Path, sync::Arc};
 
 use quorate_core::{
-    GroupId, HardState, LogId, Membership, MembershipParts, NodeId, Run, SnapshotReader as _,
+    GroupId, HardState, LogId, Membership, MembershipParts, NodeId, Run, Snapshot, SnapshotReader as _,
     SnapshotWriter as _, Snapshots as _, Store as _, Term,
 };
 
@@ -89,31 +89,39 @@ impl RedbStore {
         snapshot.membership = membership;
         let groups = [(group, snapshot.membership.clone())];
         open::create_seeded(Options::default(), directory, identity, &groups, |store| {
-            let mut writer = store.snapshots().take(group, &snapshot)?;
-            let mut chunk = vec![0; 64 << 10];
-            let mut at = 0;
-            loop {
-                let read = archive.read_at(at, &mut chunk)?;
-                if read == 0 {
-                    break;
-                }
-                writer.write(chunk.get(..read).unwrap_or_default())?;
-                at = at.saturating_add(read as u64);
-            }
-            let (expected, found) = (archive.info().checksum, writer.publish()?.checksum);
-            if expected != found {
-                return Err(archive.checksum_mismatch());
-            }
-            store.begin_at(
-                group,
-                Base { id: snapshot.last, membership: snapshot.membership.clone() },
-                archive.fingerprint()?,
-            )
+            store.begin_with(group, &snapshot, archive)
         })
     }
 
+    /// Gives a new group the state in `archive` as its snapshot, and an empty log after that.
+    pub(crate) fn begin_with(
+        &mut self,
+        group: GroupId,
+        snapshot: &Snapshot,
+        archive: &mut ArchiveReader,
+    ) -> Result<(), Error> {
+        let mut writer = self.snapshots().take(group, snapshot)?;
+        let mut chunk = vec![0; 64 << 10];
+        let mut at = 0;
+        loop {
+            let read = archive.read_at(at, &mut chunk)?;
+            if read == 0 {
+                break;
+            }
+            writer.write(chunk.get(..read).unwrap_or_default())?;
+            at = at.saturating_add(read as u64);
+        }
+
+        let (expected, found) = (archive.info().checksum, writer.publish()?.checksum);
+        if expected != found {
+            return Err(archive.checksum_mismatch());
+        }
+        let base = Base { id: snapshot.last, membership: snapshot.membership.clone() };
+        self.begin_at(group, base, archive.fingerprint()?)
+    }
+
     /// Moves a new group's empty log to `base`, and records the store's origin.
-    fn begin_at(&mut self, group: GroupId, base: Base, fingerprint: u64) -> Result<(), Error> {
+    pub(crate) fn begin_at(&mut self, group: GroupId, base: Base, fingerprint: u64) -> Result<(), Error> {
         self.poison_on_error(|store| {
             store.transact(|staged, _| {
                 let changed = staged.group(group)?;

@@ -34,7 +34,7 @@ pub struct Options {
     /// cleanly closed store is still detected in entries and records, but may be missed in redb's own pages.
     pub verify_on_open: bool,
     /// The number of snapshots to retain per group, at least 1. The log depends on the newest; older ones let
-    /// a transfer that is in progress finish. Default 2.
+    /// a transfer that is in progress finish, and are deleted once the log no longer reaches them. Default 2.
     pub keep_snapshots: usize,
     /// The size of the journal (write-ahead log) in bytes, rounded up to a multiple of 4 KiB; 0 disables it.
     /// Default 1 MiB.

@@ -13,7 +13,7 @@ use quinn::Endpoint;
 use quorate_core::{GroupId, Message, NodeId};
 use quorate_runtime_tokio::{BoxFuture, BoxStream, ForwardError, Inbound, Transport};
 use tokio::{runtime::Handle, time::timeout};
-use tracing::info;
+use tracing::{debug, info};
 
 use crate::{
     bulk,
@@ -137,7 +137,7 @@ impl QuicTransport {
         let who = (shared.cluster, shared.id);
         let (tls, server) = Tls::for_node(identity, who, &shared.limits)?;
         shared.listener.set_tls(tls, server);
-        info!(node = %shared.id, "replaced this node's certificate and authorities");
+        debug!(node = %shared.id, "replaced this node's certificate and authorities");
         revalidate::check_all(shared);
         Ok(())
     }

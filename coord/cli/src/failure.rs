@@ -131,7 +131,8 @@ fn advice(error: &Error) -> Option<&'static str> {
         "user name is empty" => "authentication is enabled: use --user",
         "permission denied" => "check permissions with `quorate user get` and `quorate role get`",
         "mvcc: database space exceeded" => {
-            "delete keys, run `quorate compact` (on etcd, also `quorate defrag`), then `quorate alarm disarm`"
+            "`quorate doctor` says what is full. For the quota, delete keys, run `quorate compact` (on etcd, also \
+             `quorate defrag`), then `quorate alarm disarm`"
         }
         "given member URLs are invalid" => {
             "a peer URL is quic://HOST:PORT, http://HOST:PORT or https://HOST:PORT"

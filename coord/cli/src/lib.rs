@@ -41,7 +41,7 @@ Examples:
   quorate queue work jobs -- ./job     run a job for each message of a queue
   quorate doctor                       check the cluster's health
   quorate backup coord.backup          save a backup to a file
-  quorate cluster status               check an application that embeds quorate
+  quorate cluster status               check the server or an application, over its peer port
 
 Exit codes:
   0  success (a missing key is an empty result, not a failure)
@@ -118,7 +118,7 @@ enum Command {
     Role(client::RoleCommand),
     /// Manage the access keys of SQS clients
     AccessKey(client::AccessKeyCommand),
-    /// Administer an application that embeds the quorate library
+    /// Administer the server or an application, over the peer ports
     Cluster(quorate::admin::Command),
     /// Save the state of a running cluster to a file
     #[command(visible_alias = "snapshot")]
@@ -160,7 +160,7 @@ pub fn main() -> ExitCode {
             args.settings().and_then(|plan| plan.map_or(Ok(()), run_node)).map_err(Failure::redacted)
         }
         Command::Cluster(command) => match runtime(Some(1)).context("can't start the runtime") {
-            Ok(runtime) => return runtime.block_on(command.run()),
+            Ok(runtime) => return runtime.block_on(command.with_server(admin::recover::SERVER_DATA).run()),
             Err(failure) => Err(failure),
         },
         command => run_on(None, Box::pin(command.run())),

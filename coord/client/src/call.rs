@@ -1,7 +1,8 @@
 //! Maps each request of etcd's API to its gRPC method, and defines which requests are safe to retry.
 
-use std::future::Future;
+use std::{any::Any, future::Future};
 
+use futures_core::future::BoxFuture;
 use quorate_coord_api::pb::{
     etcdserverpb::{
         AlarmRequest, AlarmResponse, AuthDisableRequest, AuthDisableResponse, AuthEnableRequest,
@@ -22,16 +23,15 @@ use quorate_coord_api::pb::{
         MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest,
         MemberUpdateResponse, MoveLeaderRequest, MoveLeaderResponse, PutRequest, PutResponse, RangeRequest,
         RangeResponse, RequestOp, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
-        TxnRequest, TxnResponse, alarm_request::AlarmAction, auth_client::AuthClient,
-        cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
+        TxnRequest, TxnResponse, alarm_request::AlarmAction, lease_client::LeaseClient,
         maintenance_client::MaintenanceClient, request_op,
     },
-    messaging::{ExecuteRequest, ExecuteResponse, messaging_client::MessagingClient},
+    messaging::{ExecuteRequest, ExecuteResponse},
 };
-use tonic::{Request, Response, Status, Streaming, transport::Channel};
-use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_client::HealthClient};
+use tonic::{Request, Response, Status, Streaming, metadata::AsciiMetadataValue, transport::Channel};
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::node::Lane;
+use super::{node::Lane, unary};
 
 /// A request that [`Client::run`](super::Client::run) can send.
 ///
@@ -40,7 +40,7 @@ use super::node::Lane;
 #[doc(alias = "rpc")]
 pub trait Call: Clone + Send + Sync + 'static {
     /// The response type.
-    type Answer: Send;
+    type Answer: Send + 'static;
 
     #[doc(hidden)]
     const LANE: Lane = Lane::Ordinary;
@@ -57,8 +57,45 @@ pub trait Call: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<Response<Self::Answer>, Status>> + Send;
 }
 
+/// The [`Call::Answer`] of an [`AnyCall`].
+pub(super) type AnyAnswer = Box<dyn Any + Send>;
+
+/// A [`Call`] of any type, so that the retries are compiled once.
+pub(super) trait AnyCall: Sync {
+    fn lane(&self) -> Lane;
+
+    fn send_once(
+        &self,
+        channel: Channel,
+        token: Option<&AsciiMetadataValue>,
+    ) -> BoxFuture<'static, Result<AnyAnswer, Status>>;
+}
+
+impl<R: Call> AnyCall for R {
+    fn lane(&self) -> Lane {
+        R::LANE
+    }
+
+    fn send_once(
+        &self,
+        channel: Channel,
+        token: Option<&AsciiMetadataValue>,
+    ) -> BoxFuture<'static, Result<AnyAnswer, Status>> {
+        let mut request = Request::new(self.clone());
+        if let Some(token) = token {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        Box::pin(async { Ok(Box::new(R::send(channel, request).await?.into_inner()) as AnyAnswer) })
+    }
+}
+
+/// Returns the answer that a call of type `R` has given.
+pub(super) fn answer_of<R: Call>(answer: AnyAnswer) -> R::Answer {
+    *answer.downcast().unwrap_or_else(|_| unreachable!("`send_once` has boxed this type"))
+}
+
 macro_rules! calls {
-    ($($client:ident { $($method:ident($request:ident) -> $answer:ty: $only_reads:expr,)* })*) => {$($(
+    ($($service:literal { $($method:ident($request:ident) -> $answer:ty: $only_reads:expr,)* })*) => {$($(
         impl Call for $request {
             type Answer = $answer;
 
@@ -68,70 +105,80 @@ macro_rules! calls {
             }
 
             async fn send(channel: Channel, request: Request<Self>) -> Result<Response<Self::Answer>, Status> {
-                // The request determines the response size, so do not limit it.
-                $client::new(channel).max_decoding_message_size(usize::MAX).$method(request).await
+                unary::call(channel, concat!("/", $service, "/", stringify!($method)), request).await
             }
         }
     )*)*};
 }
 
 calls! {
-    KvClient {
-        range(RangeRequest) -> RangeResponse: |_| true,
-        put(PutRequest) -> PutResponse: |_| false,
-        delete_range(DeleteRangeRequest) -> DeleteRangeResponse: |_| false,
-        txn(TxnRequest) -> TxnResponse: only_ranges,
-        compact(CompactionRequest) -> CompactionResponse: |_| false,
+    "etcdserverpb.KV" {
+        Range(RangeRequest) -> RangeResponse: |_| true,
+        Put(PutRequest) -> PutResponse: |_| false,
+        DeleteRange(DeleteRangeRequest) -> DeleteRangeResponse: |_| false,
+        Txn(TxnRequest) -> TxnResponse: only_ranges,
+        Compact(CompactionRequest) -> CompactionResponse: |_| false,
     }
-    LeaseClient {
-        lease_grant(LeaseGrantRequest) -> LeaseGrantResponse: |_| false,
-        lease_revoke(LeaseRevokeRequest) -> LeaseRevokeResponse: |_| false,
-        lease_time_to_live(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse: |_| true,
-        lease_leases(LeaseLeasesRequest) -> LeaseLeasesResponse: |_| true,
+    "etcdserverpb.Lease" {
+        LeaseGrant(LeaseGrantRequest) -> LeaseGrantResponse: |_| false,
+        LeaseRevoke(LeaseRevokeRequest) -> LeaseRevokeResponse: |_| false,
+        LeaseTimeToLive(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse: |_| true,
+        LeaseLeases(LeaseLeasesRequest) -> LeaseLeasesResponse: |_| true,
     }
-    ClusterClient {
-        member_add(MemberAddRequest) -> MemberAddResponse: |_| false,
-        member_remove(MemberRemoveRequest) -> MemberRemoveResponse: |_| false,
-        member_update(MemberUpdateRequest) -> MemberUpdateResponse: |_| false,
-        member_list(MemberListRequest) -> MemberListResponse: |_| true,
-        member_promote(MemberPromoteRequest) -> MemberPromoteResponse: |_| false,
+    "etcdserverpb.Cluster" {
+        MemberAdd(MemberAddRequest) -> MemberAddResponse: |_| false,
+        MemberRemove(MemberRemoveRequest) -> MemberRemoveResponse: |_| false,
+        MemberUpdate(MemberUpdateRequest) -> MemberUpdateResponse: |_| false,
+        MemberList(MemberListRequest) -> MemberListResponse: |_| true,
+        MemberPromote(MemberPromoteRequest) -> MemberPromoteResponse: |_| false,
     }
-    MaintenanceClient {
-        alarm(AlarmRequest) -> AlarmResponse: |alarm| alarm.action() == AlarmAction::Get,
-        status(StatusRequest) -> StatusResponse: |_| true,
+    "etcdserverpb.Maintenance" {
+        Alarm(AlarmRequest) -> AlarmResponse: |alarm| alarm.action() == AlarmAction::Get,
+        Status(StatusRequest) -> StatusResponse: |_| true,
         // Changes no key, but blocks an etcd node: a second one must not start while the first may be
         // running.
-        defragment(DefragmentRequest) -> DefragmentResponse: |_| false,
-        hash(HashRequest) -> HashResponse: |_| true,
-        hash_kv(HashKvRequest) -> HashKvResponse: |_| true,
-        snapshot(SnapshotRequest) -> Streaming<SnapshotResponse>: |_| true,
-        move_leader(MoveLeaderRequest) -> MoveLeaderResponse: |_| false,
-        downgrade(DowngradeRequest) -> DowngradeResponse: |_| false,
+        Defragment(DefragmentRequest) -> DefragmentResponse: |_| false,
+        Hash(HashRequest) -> HashResponse: |_| true,
+        HashKV(HashKvRequest) -> HashKvResponse: |_| true,
+        MoveLeader(MoveLeaderRequest) -> MoveLeaderResponse: |_| false,
+        Downgrade(DowngradeRequest) -> DowngradeResponse: |_| false,
     }
-    AuthClient {
-        auth_enable(AuthEnableRequest) -> AuthEnableResponse: |_| false,
-        auth_disable(AuthDisableRequest) -> AuthDisableResponse: |_| false,
-        auth_status(AuthStatusRequest) -> AuthStatusResponse: |_| true,
-        authenticate(AuthenticateRequest) -> AuthenticateResponse: |_| true,
-        user_add(AuthUserAddRequest) -> AuthUserAddResponse: |_| false,
-        user_get(AuthUserGetRequest) -> AuthUserGetResponse: |_| true,
-        user_list(AuthUserListRequest) -> AuthUserListResponse: |_| true,
-        user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse: |_| false,
-        user_change_password(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse: |_| false,
-        user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse: |_| false,
-        user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse: |_| false,
-        role_add(AuthRoleAddRequest) -> AuthRoleAddResponse: |_| false,
-        role_get(AuthRoleGetRequest) -> AuthRoleGetResponse: |_| true,
-        role_list(AuthRoleListRequest) -> AuthRoleListResponse: |_| true,
-        role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse: |_| false,
-        role_grant_permission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse: |_| false,
-        role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse: |_| false,
+    "etcdserverpb.Auth" {
+        AuthEnable(AuthEnableRequest) -> AuthEnableResponse: |_| false,
+        AuthDisable(AuthDisableRequest) -> AuthDisableResponse: |_| false,
+        AuthStatus(AuthStatusRequest) -> AuthStatusResponse: |_| true,
+        Authenticate(AuthenticateRequest) -> AuthenticateResponse: |_| true,
+        UserAdd(AuthUserAddRequest) -> AuthUserAddResponse: |_| false,
+        UserGet(AuthUserGetRequest) -> AuthUserGetResponse: |_| true,
+        UserList(AuthUserListRequest) -> AuthUserListResponse: |_| true,
+        UserDelete(AuthUserDeleteRequest) -> AuthUserDeleteResponse: |_| false,
+        UserChangePassword(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse: |_| false,
+        UserGrantRole(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse: |_| false,
+        UserRevokeRole(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse: |_| false,
+        RoleAdd(AuthRoleAddRequest) -> AuthRoleAddResponse: |_| false,
+        RoleGet(AuthRoleGetRequest) -> AuthRoleGetResponse: |_| true,
+        RoleList(AuthRoleListRequest) -> AuthRoleListResponse: |_| true,
+        RoleDelete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse: |_| false,
+        RoleGrantPermission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse: |_| false,
+        RoleRevokePermission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse: |_| false,
     }
-    MessagingClient {
-        execute(ExecuteRequest) -> ExecuteResponse: |_| false,
+    "quorate.messaging.v1.Messaging" {
+        Execute(ExecuteRequest) -> ExecuteResponse: |_| false,
     }
-    HealthClient {
-        check(HealthCheckRequest) -> HealthCheckResponse: |_| true,
+    "grpc.health.v1.Health" {
+        Check(HealthCheckRequest) -> HealthCheckResponse: |_| true,
+    }
+}
+
+impl Call for SnapshotRequest {
+    type Answer = Streaming<SnapshotResponse>;
+
+    fn only_reads(&self) -> bool {
+        true
+    }
+
+    async fn send(channel: Channel, request: Request<Self>) -> Result<Response<Self::Answer>, Status> {
+        MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX).snapshot(request).await
     }
 }
 

@@ -57,6 +57,7 @@ mod node;
 mod nodes;
 mod observe;
 mod options;
+mod unary;
 mod watch;
 
 use std::{sync::Arc, time::Duration};

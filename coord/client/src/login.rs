@@ -4,7 +4,7 @@ use quorate_coord_api::pb::etcdserverpb::AuthenticateRequest;
 use tokio::{sync::Mutex, time::Instant};
 use tonic::metadata::AsciiMetadataValue;
 
-use super::{Error, Result, nodes::Nodes, options::User};
+use super::{Error, Result, call::answer_of, nodes::Nodes, options::User};
 
 const WRONG_PASSWORD: &str = "etcdserver: authentication failed, invalid user ID or password";
 
@@ -57,6 +57,7 @@ impl Nodes {
             }
             *state = match answer {
                 Ok(answer) => {
+                    let answer = answer_of::<AuthenticateRequest>(answer);
                     let strange =
                         |_| Error::Unavailable("the server returned a malformed auth token".to_owned());
                     let mut token: AsciiMetadataValue = answer.token.parse().map_err(strange)?;

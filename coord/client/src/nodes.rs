@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use futures_core::future::BoxFuture;
 use quorate_coord_api::support::{
     system::random,
     tls_advice::{explain, rejection},
@@ -23,10 +24,11 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tokio_util::task::TaskTracker;
-use tonic::{Code, ConnectError, Request, Response, Status, metadata::AsciiMetadataValue};
+use tonic::{Code, ConnectError, Status, metadata::AsciiMetadataValue};
 
 use super::{
     Call, Endpoint, Error, Options, Result,
+    call::{AnyAnswer, AnyCall, answer_of},
     error::root,
     login::{Login, is_about_token},
     node::{Connection, Lane, Node},
@@ -40,10 +42,11 @@ const REPORT_AFTER: Duration = Duration::from_secs(2);
 
 /// Errors that guarantee that a request was not and will not be applied. "server stopped" is not one of them:
 /// etcd also returns it for writes it has accepted.
-const NOT_TAKEN: [&str; 4] = [
+const NOT_TAKEN: [&str; 5] = [
     "etcdserver: no leader",
     "etcdserver: too many requests",
     "etcdserver: unhealthy cluster",
+    "no lease is granted for a minute",
     // Only etcd returns this; quorate's learners serve every request.
     "etcdserver: rpc not supported for learner",
 ];
@@ -183,6 +186,19 @@ impl Nodes {
     /// Tries each node in turn until one responds or `limit` has passed. If `again` is set, retries even when
     /// an earlier attempt may have been applied.
     pub(super) async fn ask<R: Call>(&self, request: &R, again: bool, limit: Duration) -> Result<R::Answer> {
+        self.ask_any(request, again, limit).await.map(answer_of::<R>)
+    }
+
+    fn ask_any<'a>(
+        &'a self,
+        request: &'a dyn AnyCall,
+        again: bool,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<AnyAnswer>> {
+        Box::pin(self.ask_with_login(request, again, limit))
+    }
+
+    async fn ask_with_login(&self, request: &dyn AnyCall, again: bool, limit: Duration) -> Result<AnyAnswer> {
         let deadline = Instant::now() + limit;
         let mut logins = 0;
         loop {
@@ -197,13 +213,13 @@ impl Nodes {
         }
     }
 
-    pub(super) async fn ask_without_token<R: Call>(
+    pub(super) async fn ask_without_token(
         &self,
-        request: &R,
+        request: &dyn AnyCall,
         again: bool,
         deadline: Instant,
         token: Option<&AsciiMetadataValue>,
-    ) -> Result<R::Answer> {
+    ) -> Result<AnyAnswer> {
         let mut quiet_until = Some(Instant::now() + REPORT_AFTER);
         let mut alert = None;
         loop {
@@ -214,17 +230,10 @@ impl Nodes {
                 let left = deadline.saturating_duration_since(Instant::now());
                 // A retryable request leaves time for the remaining nodes in case this one hangs.
                 let limit = if again { left.div_f64((nodes.len() - n) as f64) } else { left };
-                let request = || {
-                    let mut request = Request::new(request.clone());
-                    if let Some(token) = token {
-                        request.metadata_mut().insert("token", token.clone());
-                    }
-                    request
-                };
-                let (why, says) = match attempt(node, request, limit).await {
+                let (why, says) = match attempt(node, request, token, limit).await {
                     Ok(answer) => {
                         self.current.store(at, Relaxed);
-                        return Ok(answer.into_inner());
+                        return Ok(answer);
                     }
                     Err(AttemptError::Refused(error)) => return Err(error),
                     Err(AttemptError::Lost(why)) if !again => {
@@ -298,21 +307,22 @@ pub(super) enum AttemptError {
     Lost(String),
 }
 
-async fn attempt<R: Call>(
+async fn attempt(
     node: &Node,
-    request: impl Fn() -> Request<R>,
+    request: &dyn AnyCall,
+    token: Option<&AsciiMetadataValue>,
     limit: Duration,
-) -> Result<Response<R::Answer>, AttemptError> {
+) -> Result<AnyAnswer, AttemptError> {
     let deadline = Instant::now() + limit;
     let mut fresh = false;
     loop {
         let left = || deadline.saturating_duration_since(Instant::now());
         let late = |_| AttemptError::Unreached("connection timed out".into());
-        let connection = timeout(left(), node.connection(R::LANE))
+        let connection = timeout(left(), node.connection(request.lane()))
             .await
             .map_err(late)?
             .map_err(AttemptError::Unreached)?;
-        let Ok(answer) = timeout(left(), R::send(connection.channel.clone(), request())).await else {
+        let Ok(answer) = timeout(left(), request.send_once(connection.channel.clone(), token)).await else {
             return Err(AttemptError::Lost(format!("no response within {:.1} s", limit.as_secs_f64())));
         };
         let status = match answer {
@@ -387,6 +397,8 @@ fn never_sent(cause: &(dyn StdError + 'static)) -> bool {
 #[cfg(test)]
 mod tests {
     use std::sync::Mutex;
+
+    use tonic::{Request, Response};
 
     use super::*;
 

@@ -56,10 +56,11 @@ impl Alarms {
         self.0.iter().filter(wanted).copied().collect()
     }
 
-    /// Checks whether the active alarms allow `command`. NOSPACE blocks commands that use more space. CORRUPT
-    /// also blocks deletes, compactions and lease revocations.
-    pub(super) fn admit(&self, command: &Command) -> Result<(), KvError> {
-        let (no_space, corrupt) = (self.is_raised(AlarmType::Nospace), self.is_raised(AlarmType::Corrupt));
+    /// Checks whether the active alarms allow `command`. NOSPACE, or a full disk, blocks commands that use more
+    /// space. CORRUPT also blocks deletes, compactions and lease revocations.
+    pub(super) fn admit(&self, command: &Command, is_disk_full: bool) -> Result<(), KvError> {
+        let no_space = is_disk_full || self.is_raised(AlarmType::Nospace);
+        let corrupt = self.is_raised(AlarmType::Corrupt);
         if !no_space && !corrupt {
             return Ok(());
         }

@@ -31,6 +31,11 @@ pub enum KvError {
     /// The requested TTL exceeds [`MAX_TTL`](super::MAX_TTL).
     #[error("etcdserver: too large lease TTL")]
     LeaseTtlTooLarge,
+    /// The cluster has just been restored or recovered.
+    #[error(
+        "no lease is granted for a minute after a restore or a recovery, so that the holders of lost locks can notice"
+    )]
+    LeasesPaused,
     /// The sort order or sort target is unknown.
     #[error("etcdserver: invalid sort option")]
     InvalidSort,
@@ -110,6 +115,7 @@ impl KvError {
             Self::LeaseNotFound => Code::LeaseNotFound,
             Self::LeaseExists => Code::LeaseExists,
             Self::LeaseTtlTooLarge => Code::LeaseTtlTooLarge,
+            Self::LeasesPaused => Code::LeasesPaused,
             Self::Compacted => Code::Compacted,
             Self::FutureRevision => Code::FutureRevision,
             Self::NoSpace => Code::NoSpace,
@@ -156,6 +162,7 @@ impl KvError {
             Code::LeaseNotFound => Self::LeaseNotFound,
             Code::LeaseExists => Self::LeaseExists,
             Code::LeaseTtlTooLarge => Self::LeaseTtlTooLarge,
+            Code::LeasesPaused => Self::LeasesPaused,
             Code::Compacted => Self::Compacted,
             Code::FutureRevision => Self::FutureRevision,
             Code::NoSpace => Self::NoSpace,

@@ -49,6 +49,8 @@ struct Lease {
     ttl: i64,
     /// The expiry time, or `None` until the TTL starts to run.
     deadline: Option<u64>,
+    /// It is from an earlier timeline, in which its holder may have lost it.
+    is_inherited: bool,
 }
 
 /// A lease's TTL and attached keys.
@@ -83,6 +85,21 @@ impl Leases {
         self.leases.get(&number(id)).is_some()
     }
 
+    /// Returns whether keys can be attached to the lease, and whether it can be renewed.
+    pub(super) fn is_usable(&self, id: i64) -> bool {
+        self.leases.get(&number(id)).is_some_and(|lease| !lease.is_inherited)
+    }
+
+    /// Lets every lease run for its whole TTL once more, because the lost timeline may have just renewed it.
+    pub(super) fn inherit(&mut self) {
+        for id in self.ids() {
+            self.restart(id);
+            if let Some(lease) = self.leases.get_mut(&number(id)) {
+                lease.is_inherited = true;
+            }
+        }
+    }
+
     /// Returns all lease ids, ascending as unsigned numbers.
     pub(super) fn ids(&self) -> Vec<i64> {
         self.leases.iter().map(|(id, _)| id.cast_signed()).collect()
@@ -108,13 +125,17 @@ impl Leases {
             return Err(KvError::LeaseExists);
         }
         let ttl = ttl.max(MIN_TTL);
-        self.insert(id, Lease { ttl, deadline: None });
+        self.insert(id, Lease { ttl, deadline: None, is_inherited: false });
         self.renewed.insert(number(id), ());
         Ok(ttl)
     }
 
-    /// Renews a lease and returns its TTL in seconds, or 0 if it does not exist.
+    /// Renews a lease and returns its TTL in seconds, or 0 if it does not exist or is inherited.
     pub(super) fn renew(&mut self, id: i64) -> i64 {
+        if self.is_usable(id) { self.restart(id) } else { 0 }
+    }
+
+    fn restart(&mut self, id: i64) -> i64 {
         let Some(lease) = self.leases.get_mut(&number(id)) else { return 0 };
         let ttl = lease.ttl;
         if let Some(deadline) = lease.deadline.take() {
@@ -180,7 +201,8 @@ impl Leases {
         let state = |(id, lease): &(u64, Lease)| {
             let (renewed, settling) = (self.renewed.get(id).is_some(), self.settling.get(id).is_some());
             let waits = if renewed { 2 } else { u32::from(settling) };
-            LeaseState { id: id.cast_signed(), ttl: lease.ttl, waits, deadline: lease.deadline.unwrap_or(0) }
+            let Lease { ttl, deadline, is_inherited } = *lease;
+            LeaseState { id: id.cast_signed(), ttl, waits, deadline: deadline.unwrap_or(0), is_inherited }
         };
         LeasesState { now: self.now, leases: self.leases.iter().map(state).collect() }
     }
@@ -188,7 +210,7 @@ impl Leases {
     /// Restores from a snapshot; the caller then attaches the keys. Returns `None` if the state is invalid.
     pub(super) fn of_state(state: &LeasesState) -> Option<Self> {
         let mut leases = Self { now: state.now, ..Self::new() };
-        for &LeaseState { id, ttl, waits, deadline } in &state.leases {
+        for &LeaseState { id, ttl, waits, deadline, is_inherited } in &state.leases {
             if id == 0 || !(MIN_TTL..=MAX_TTL).contains(&ttl) || leases.has(id) {
                 return None;
             }
@@ -198,7 +220,7 @@ impl Leases {
                 (0, 1..) => leases.due.insert((deadline, number(id)), ()),
                 _ => return None,
             };
-            leases.insert(id, Lease { ttl, deadline: (waits == 0).then_some(deadline) });
+            leases.insert(id, Lease { ttl, deadline: (waits == 0).then_some(deadline), is_inherited });
         }
         Some(leases)
     }
@@ -207,7 +229,7 @@ impl Leases {
         self.leases.insert(number(id), lease);
     }
 
-    fn bound(&self, id: i64) -> impl Iterator<Item = Bytes> {
+    pub(super) fn bound(&self, id: i64) -> impl Iterator<Item = Bytes> {
         let prefix = id.to_be_bytes();
         let keys = self.keys.ascending(Bound::Included(&prefix[..]));
         keys.take_while(move |(key, ())| key.starts_with(&prefix))

@@ -1,7 +1,7 @@
 //! The replicated store: etcd's data model as a pure state machine, without I/O, clock or randomness.
 //!
 //! The store is a multi-version map from keys to values. Its *revision* starts at 1 and increases by one with
-//! each command that changes a key. Each key records the revision that created it, the revision that last
+//! each command that changes a key. After a restore, it jumps ahead. Each key records the revision that created it, the revision that last
 //! modified it, and the number of writes since its creation. Old revisions can be read until they are
 //! compacted.
 //!
@@ -35,6 +35,7 @@ mod auth;
 mod check;
 mod command;
 mod error;
+mod full_disk;
 mod hash;
 mod import;
 mod lease;
@@ -49,6 +50,7 @@ mod snapshot;
 mod store;
 mod stream;
 mod ticker;
+mod timeline;
 mod tree;
 mod txn;
 
@@ -120,6 +122,8 @@ pub struct Machine {
     messaging: Messaging,
     /// Oldest first.
     recoveries: Vec<ForcedRecovery>,
+    /// The time of the leases' clock at which a paused timeline resumes.
+    resumes_at: u64,
     local: Local,
     garbage: Garbage,
 }
@@ -131,10 +135,6 @@ impl Eq for Machine {}
 struct Local {
     /// The newest command format that this replica's release supports.
     release: u32,
-    /// Whether a client's write has been applied.
-    has_writes: bool,
-    /// The cluster of the member list in the last restored snapshot.
-    restored_from: Option<u64>,
 }
 
 impl PartialEq for Local {
@@ -168,7 +168,8 @@ impl Machine {
             auth: Auth::new(),
             messaging: Messaging::default(),
             recoveries: Vec::new(),
-            local: Local { release: format, has_writes: false, restored_from: None },
+            resumes_at: 0,
+            local: Local { release: format },
             garbage: Garbage::default(),
         }
     }
@@ -233,10 +234,17 @@ impl Machine {
         self.alarms.raised()
     }
 
-    /// Returns a response with the active alarms of this type, or all of them for `NONE`.
+    /// Returns a response with the active alarms of this type, or all of them for `NONE`. A voter with a full disk has
+    /// NOSPACE for as long as that lasts, so that etcd's tools show why writes fail.
     #[must_use]
     pub fn alarms_of(&self, alarm: AlarmType) -> AlarmResponse {
-        AlarmResponse { header: Some(header(self.revision())), alarms: self.alarms.of(alarm) }
+        let mut alarms = self.alarms.of(alarm);
+        if matches!(alarm, AlarmType::None | AlarmType::Nospace) {
+            let full = self.members.list().full_voters();
+            let full = full.map(|member_id| AlarmMember { member_id, alarm: AlarmType::Nospace.into() });
+            alarms.extend(full.filter(|full| !self.alarms.raised().contains(full)));
+        }
+        AlarmResponse { header: Some(header(self.revision())), alarms }
     }
 
     /// Executes a range request.
@@ -331,14 +339,14 @@ impl Machine {
     /// scans every key in the range, so call it on a clone, which is cheap.
     ///
     /// # Errors
-    /// If `from` is before the last compaction.
+    /// If `from` is before the last compaction, or was lost in a restore.
     pub fn history(
         &self,
         key: &Bytes,
         range_end: &Bytes,
         from: i64,
     ) -> Result<impl Iterator<Item = Event> + use<'_>, KvError> {
-        if from < self.compacted() {
+        if self.compacted_after(from).is_some() {
             return Err(KvError::Compacted);
         }
         Ok(self.store.history(&Keys::of(key, range_end), from))
@@ -361,7 +369,8 @@ impl Machine {
     #[doc(hidden)]
     #[must_use]
     pub fn tick_interval_ms(&self) -> Option<u64> {
-        let leases = (!self.leases.is_empty()).then_some(Ticker::EVERY_MS);
+        let counts_time = !self.leases.is_empty() || self.timeline().is_paused;
+        let leases = counts_time.then_some(Ticker::EVERY_MS);
         let interval = leases.into_iter().chain(self.messaging.tick_interval_ms(self.moment())).min()?;
         // The alarm stops the clock, so a timer would stay due.
         Some(if self.alarms.is_raised(AlarmType::Corrupt) { Ticker::EVERY_MS } else { interval })
@@ -406,11 +415,6 @@ impl Machine {
 
     /// `needs_reply` is whether a caller waits for the reply. It does not affect the resulting state.
     fn apply_for(&mut self, author: Option<&Author>, command: Command, needs_reply: bool) -> Reply {
-        // The server proposes these by itself.
-        self.local.has_writes |= !matches!(
-            command,
-            Command::Members(_) | Command::Tick(_) | Command::Compact(_) | Command::Alarm(_)
-        );
         let may = if self.auth_enabled() { self.may(author, &command) } else { Ok(()) };
         let result = may.and_then(|()| self.execute(author, command, needs_reply));
         Reply { revision: self.revision(), result }
@@ -428,6 +432,10 @@ impl Machine {
             Ok((command, author)) => self.apply_for(author.as_ref(), command, needs_reply),
             Err(error) => Reply { revision: self.revision(), result: Err(error) },
         }
+    }
+
+    fn admit(&self, command: &Command) -> Result<(), KvError> {
+        self.alarms.admit(command, self.is_disk_full())
     }
 
     /// Returns the rules of the entry that is being applied.
@@ -476,7 +484,7 @@ impl Machine {
         command: Command,
         needs_reply: bool,
     ) -> Result<Response, KvError> {
-        self.alarms.admit(&command)?;
+        self.admit(&command)?;
         match command {
             Command::Put(put) => {
                 txn::check_put(&self.store, &self.leases, &put, false)?;
@@ -519,11 +527,13 @@ impl Machine {
                 let before = self.now();
                 self.leases.tick(tick);
                 self.expire_leases();
+                self.resume_if_due();
                 if self.now() > before {
-                    self.messaging.tick(before, Moment { clock: self.now(), rules: self.rules() });
+                    self.messaging.tick(before, Moment { rules: self.rules(), ..self.moment() });
                 }
                 Ok(Response::Ticked)
             }
+            Command::LeaseGrant(_) if self.timeline().is_paused => Err(KvError::LeasesPaused),
             Command::LeaseGrant(grant) => {
                 let ttl = self.leases.grant(grant.id, grant.ttl)?;
                 let header = Some(header(self.revision()));
@@ -548,7 +558,14 @@ impl Machine {
                 self.store.sweep_all();
                 self.alarms.change(&alarm, self.revision()).map(Response::Alarm)
             }
-            Command::Members(change) => self.members.change(&change).map(Response::Members),
+            Command::Members(change) => {
+                let before = self.timeline().number;
+                let reply = self.members.change(&change)?;
+                if self.timeline().number > before {
+                    self.begin_timeline();
+                }
+                Ok(Response::Members(reply))
+            }
             Command::Auth(change) => self.auth.change(&change).map(Response::Auth),
             Command::Messaging(command) => self.apply_messaging(author, *command, needs_reply),
         }
@@ -664,7 +681,6 @@ impl StateMachine for Machine {
     /// unchanged.
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
         *self = Self { local: self.local, ..Self::read_snapshot(state)? };
-        self.local.restored_from = Some(self.members.to_state().cluster);
         self.check_release()
     }
 }

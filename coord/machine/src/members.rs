@@ -66,6 +66,10 @@ impl Members {
         Ok(convert(&receipt))
     }
 
+    pub(super) const fn resume(&mut self) {
+        self.list.resume();
+    }
+
     pub(super) const fn to_state(&self) -> &MembersState {
         &self.state
     }
@@ -87,10 +91,6 @@ impl Registry for Machine {
 
     fn supported_protocol(&self) -> u32 {
         self.local.release
-    }
-
-    fn has_accepted_writes(&self, cluster: u64) -> bool {
-        self.local.has_writes || self.local.restored_from == Some(cluster)
     }
 
     fn member_list(&self) -> &MemberList {
@@ -128,7 +128,7 @@ fn convert<To: prost::Message + Default>(from: &impl prost::Message) -> To {
 #[cfg(test)]
 mod tests {
     use quorate_coord_api::pb::command::{
-        MemberRecord, MembershipWish, RaftMembers, WishEnded, members_change::Change,
+        Beginning, MemberRecord, MembershipWish, RaftMembers, WishEnded, members_change::Change,
     };
 
     use super::*;
@@ -154,10 +154,14 @@ mod tests {
         let raft = RaftMembers { index: 1, voters: vec![2], learners: vec![3], next_id: 4 };
         let records =
             [Change::Record, Change::Hearsay, Change::Moved, Change::First].map(|of| of(record.clone()));
-        for change in
-            records.into_iter().chain([Change::Raft(raft), Change::Wish(wish), Change::Refused(ended)])
-        {
-            let change = MembersChange { cluster: 1, term: 2, change: Some(change), protocol: 3 };
+        for change in records.into_iter().chain([
+            Change::Raft(raft),
+            Change::Wish(wish),
+            Change::Refused(ended),
+            Change::Resume(true),
+        ]) {
+            let beginning = Some(Beginning { requested_at: 4, now: 5 });
+            let change = MembersChange { cluster: 1, term: 2, change: Some(change), protocol: 3, beginning };
             assert_eq!(convert::<MembersChange>(&convert::<Update>(&change)), change);
         }
     }

@@ -26,6 +26,7 @@
 //! members     string
 //! alarms      string
 //! auth        string
+//! timeline    string    a `TimelineState`, only if the members have a timeline
 //! messaging   strings   each a `Record` from `proto/quorate/messaging/v1/state.proto`, then an empty one
 //! digest      u64       `Machine::digest` of the state
 //! ```
@@ -234,6 +235,9 @@ impl Machine {
         machine.members = input.part(&mut hasher, Members::of_list, "invalid member")?;
         machine.alarms = input.part(&mut hasher, Alarms::of_state, "invalid alarm")?;
         machine.auth = input.part(&mut hasher, Auth::of_state, "invalid user or role")?;
+        if machine.timeline().number > 0 {
+            input.part(&mut hasher, |state| machine.set_timeline_state(state), "invalid timeline")?;
+        }
         if legacy::has_messaging_section(head.format) {
             let mut restore = |record: &Record| match record.record {
                 Some(_) => machine.messaging.restore(record).map(|()| true),
@@ -258,14 +262,16 @@ impl Machine {
         self.messaging.records().chain([Record::default()]).map(|record| record.encode_to_vec())
     }
 
-    /// Encodes the leases, members, alarms and auth state.
-    pub(super) fn parts(&self) -> [Vec<u8>; 4] {
-        [
+    /// Encodes the leases, members, alarms, auth state and timeline.
+    pub(super) fn parts(&self) -> Vec<Vec<u8>> {
+        let mut parts = vec![
             self.leases.to_state().encode_to_vec(),
             self.members.list().encode_to_vec(),
             self.alarms.to_state().encode_to_vec(),
             self.auth.to_state().encode_to_vec(),
-        ]
+        ];
+        parts.extend(self.timeline_state().map(|state| state.encode_to_vec()));
+        parts
     }
 }
 

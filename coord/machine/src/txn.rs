@@ -105,7 +105,7 @@ pub(super) fn check_put(
     in_txn: bool,
 ) -> Result<(), KvError> {
     let key_missing = (put.ignore_value || put.ignore_lease) && store.get(&put.key).is_none();
-    let lease_missing = put.lease != 0 && !leases.has(put.lease);
+    let lease_missing = put.lease != 0 && !leases.is_usable(put.lease);
     match (key_missing, lease_missing) {
         (true, true) if in_txn => Err(KvError::KeyNotFound),
         (_, true) => Err(KvError::LeaseNotFound),

@@ -3,20 +3,21 @@
 use std::{
     future::Future,
     sync::{
-        Arc, Weak,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use quorate::{archive::Uploader, backup};
+use bytes::Bytes;
+use futures_util::{TryFutureExt as _, future::Either};
+use quorate::Health;
 use quorate_coord_api::{
     pb::{command::Author, etcdserverpb::ResponseHeader},
     support::system::spawn_blocking,
 };
-use quorate_coord_machine::{KvError, Machine};
+use quorate_coord_machine::{KvError, Machine, Reply};
 use quorate_runtime_tokio::{Consistency, Leadership, Node};
-use quorate_transport_quic::QuicTransport;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch},
     time::{sleep, timeout},
@@ -114,17 +115,17 @@ pub(super) struct Context {
     stopping: CancellationToken,
     /// Whether this node has completed a linearizable read since it started.
     current: Arc<AtomicBool>,
+    /// Whether a voter's disk was full a moment ago.
+    pub(super) is_disk_full: Arc<AtomicBool>,
     pub(super) authenticator: Arc<Authenticator>,
     pub(super) expiries: Expiries,
-    /// The state of the scheduled backups, if there are any.
-    pub(super) backups: Option<watch::Receiver<backup::Progress>>,
-    pub(super) archive: Weak<Uploader>,
+    pub(super) health: Health,
+    pub(super) has_backups: bool,
+    pub(super) has_archive: bool,
     pub(super) messaging: Arc<Messaging>,
     /// The prefix of the keys that hold service instances.
     pub(super) service_prefix: Arc<str>,
     pub(super) hosts: super::Hosts,
-    /// Weak, so that a request that outlives the server does not keep the peer port bound.
-    pub(super) transport: Weak<QuicTransport>,
 }
 
 impl Context {
@@ -136,16 +137,16 @@ impl Context {
             token_lifetime,
             watch_progress,
             expiries,
-            backups,
-            archive,
+            has_backups,
+            has_archive,
             message_quota,
             service_prefix,
             mut allowed_hosts,
             allow_anonymous,
-            transport,
             survey,
             ..
         }: Options,
+        health: Health,
         stopping: CancellationToken,
     ) -> Self {
         let own = cluster.members.iter().filter(|member| member.id == node.id().0);
@@ -171,14 +172,15 @@ impl Context {
             renewals,
             authenticator,
             expiries,
-            backups,
-            archive,
+            health,
+            has_backups,
+            has_archive,
             messaging: Arc::new(Messaging::new(message_quota, &limits, survey)),
             service_prefix,
             hosts,
-            transport: transport.as_ref().map(Arc::downgrade).unwrap_or_default(),
             stopping,
             current: Arc::default(),
+            is_disk_full: Arc::default(),
         }
     }
 
@@ -229,6 +231,24 @@ impl Context {
     /// Admits one request. It counts against [`Limits::requests`] until the permit is dropped.
     pub(super) fn admit(&self) -> Result<SemaphorePermit<'_>, Status> {
         self.requests.try_acquire().map_err(|_full| status::too_many())
+    }
+
+    /// Proposes a client's encoded command.
+    pub(super) fn submit(&self, payload: Bytes) -> impl Future<Output = Result<Reply, Status>> {
+        // Clients repeat what a full disk refuses, and those entries would use up its reserve.
+        if self.is_disk_full.load(Relaxed) {
+            // Boxed to keep the future of other writes small.
+            return Either::Left(Box::pin(self.submit_on_full_disk(payload)));
+        }
+        Either::Right(self.node.propose(payload).map_err(|error| status::of_proposal(&error)))
+    }
+
+    async fn submit_on_full_disk(&self, payload: Bytes) -> Result<Reply, Status> {
+        let command = payload.clone();
+        match self.read(false, |machine| Ok(machine.refusal_on_full_disk(command))).await? {
+            Some(refusal) => Ok(refusal),
+            None => self.node.propose(payload).await.map_err(|error| status::of_proposal(&error)),
+        }
     }
 
     /// Reads the state machine. `options` may be a `bool` that says whether a stale read is acceptable.
@@ -400,7 +420,7 @@ impl Context {
         let options = Options { allow_anonymous: true, ..Options::new(Vec::new()) };
         let node = lone_node(Machine::new()).await;
         let cluster = Cluster { id: 1, members: vec![], quota_bytes: u64::MAX };
-        Self::new(node, cluster, options, CancellationToken::new())
+        Self::new(node, cluster, options, quorate::Health::default(), CancellationToken::new())
     }
 }
 

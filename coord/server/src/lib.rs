@@ -4,7 +4,6 @@
 //! `quorate-coord`.
 
 mod auth;
-pub mod contacts;
 mod context;
 mod discovery;
 #[doc(hidden)]
@@ -19,6 +18,7 @@ pub mod metrics;
 mod middleware;
 mod net;
 pub mod node;
+mod problems;
 mod protocols;
 mod random;
 #[cfg(feature = "stream")]
@@ -26,19 +26,18 @@ mod resp;
 mod services;
 #[cfg(feature = "queue")]
 mod sqs;
+mod start;
 mod status;
 pub mod text_file;
 pub mod upkeep;
 
-use std::{
-    future::Future,
-    mem,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{future::Future, mem, sync::Arc, time::Duration};
 
 use ::metrics::gauge;
-use quorate::{archive::Uploader, backup, cluster::Survey};
+use quorate::{
+    Health,
+    cluster::{BareNode, Survey},
+};
 use quorate_coord_api::pb::{
     DESCRIPTORS,
     etcdserverpb::{
@@ -50,9 +49,8 @@ use quorate_coord_api::pb::{
     v3lockpb::lock_server::LockServer,
 };
 use quorate_coord_machine::{MAX_REQUEST_BYTES, Machine};
-use quorate_runtime_tokio::{Node, Resend};
-use quorate_transport_quic::QuicTransport;
-use tokio::{net::TcpListener, sync::watch, time::timeout};
+use quorate_runtime_tokio::Node;
+use tokio::{net::TcpListener, time::timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{codec::CompressionEncoding, service::Routes};
 use tower_layer::Layer as _;
@@ -86,6 +84,7 @@ pub use net::{
     tls::TlsPolicy,
 };
 use protocols::Protocols;
+pub use start::{Config, Server, start};
 
 /// The etcd release whose API the server implements, as reported by `Status`.
 ///
@@ -113,10 +112,6 @@ pub const QUOTA_BYTES: u64 = 2 << 30;
 
 /// The default for [`Options::watch_progress`], as in etcd.
 const WATCH_PROGRESS: Duration = Duration::from_secs(600);
-
-/// Makes a node send a forwarded write again after a reconnect or an election.
-#[doc(hidden)]
-pub const RESEND: Resend = Resend::WithTicket(quorate_coord_machine::Command::TICKET_PREFIX);
 
 /// A node's static configuration of its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -173,19 +168,18 @@ pub struct Options {
     pub watch_progress: Duration,
     /// The size of queues and streams at which new messages are refused.
     pub message_quota: u64,
+    // Only `Server::serve` sets these.
     /// Reads the peers' clocks. Without it, the node trusts its own.
-    #[doc(hidden)]
-    pub survey: Option<Survey>,
+    survey: Option<Survey>,
+    health: Option<Health>,
 
     // Only the `quorate` program sets these.
     expiries: Expiries,
-    backups: Option<watch::Receiver<backup::Progress>>,
-    archive: Weak<Uploader>,
+    has_backups: bool,
+    has_archive: bool,
     monitor: Monitor,
     service_prefix: Arc<str>,
     protocols: Protocols,
-    /// The peer transport, which knows whom a follower is connected to.
-    transport: Option<Arc<QuicTransport>>,
 }
 
 impl Options {
@@ -203,12 +197,12 @@ impl Options {
             message_quota: MESSAGE_QUOTA_BYTES,
             survey: None,
             expiries: Expiries::default(),
-            backups: None,
-            archive: Weak::new(),
+            health: None,
+            has_backups: false,
+            has_archive: false,
             monitor: Monitor::default(),
             service_prefix: SERVICE_PREFIX.into(),
             protocols: Protocols::default(),
-            transport: None,
         }
     }
 }
@@ -241,7 +235,10 @@ pub async fn serve(
     let stopping = CancellationToken::new();
     let stop_on_drop = stopping.clone().drop_guard();
     let (monitor, protocols) = (options.monitor.clone(), mem::take(&mut options.protocols));
-    let context = Context::new(node, cluster, options, stopping);
+    let bare = options.health.is_none().then(|| BareNode::new(&node));
+    let health = options.health.take().or_else(|| Some(bare.as_ref()?.health.clone())).unwrap_or_default();
+    let context = Context::new(node, cluster, options, health, stopping);
+    let problems = tokio::spawn(problems::report(context.clone()));
     let clock = tokio::spawn(clock::run(context.clone()));
     let waiters = tokio::spawn(context.messaging.waiters.clone().run(context.node.clone()));
     let protocols = protocols.serve(&context);
@@ -299,6 +296,7 @@ pub async fn serve(
     let _aborted = timeout(accept::GRACE, protocols.join_all()).await;
     waiters.abort();
     clock.abort();
+    problems.abort();
     begins.abort();
     Ok(())
 }

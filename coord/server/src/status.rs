@@ -58,7 +58,7 @@ pub(super) fn of_request(error: &KvError) -> Status {
         | KvError::TooManyLearners
         | KvError::NotEnoughStarted
         | KvError::MembersRefused(_) => Code::FailedPrecondition,
-        KvError::Unhealthy | KvError::MembersBusy => Code::Unavailable,
+        KvError::Unhealthy | KvError::MembersBusy | KvError::LeasesPaused => Code::Unavailable,
         KvError::NoSpace => Code::ResourceExhausted,
         KvError::Corrupt => Code::DataLoss,
         KvError::LeaseTtlTooLarge => Code::OutOfRange,

@@ -339,9 +339,11 @@ async fn doctor_reports_health_and_an_unreachable_member(cluster: &Cluster) {
         let all = findings["findings"].as_array().unwrap();
         all.iter().any(|finding| finding["check"] == check && finding["level"] == level)
     };
-    for check in ["reachable", "quorum", "leader", "lag", "hash", "alarm"] {
+    for check in ["reachable", "quorum", "leader", "lag", "hash"] {
         assert!(is(&findings, check, "ok"), "{check}: {findings}");
     }
+    // etcd has alarms, and no list of problems.
+    assert_ne!(is(&findings, "status", "ok"), is(&findings, "alarm", "ok"), "{findings}");
     let hashes = json(cluster, &["hash", "--cluster"]).await;
     assert!(hashes.as_array().unwrap().windows(2).all(|two| two[0]["hash"] == two[1]["hash"]), "{hashes}");
 

@@ -16,6 +16,7 @@ mod requests;
 mod snapshots;
 mod streams;
 mod support;
+mod timelines;
 mod transactions;
 mod txns;
 mod wire;

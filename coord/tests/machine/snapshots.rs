@@ -243,7 +243,7 @@ fn the_snapshot_bytes_match_the_documented_format() {
     add(b"\x01\0\0\0v");
     add(&3_i64.to_le_bytes());
     add(&[0, 0, 0, 0, 0]);
-    let lease = LeaseState { id: 5, ttl: 20, waits: 2, deadline: 0 };
+    let lease = LeaseState { id: 5, ttl: 20, waits: 2, ..LeaseState::default() };
     let leases = LeasesState { now: 0, leases: vec![lease] }.encode_to_vec();
     add(&(leases.len() as u32).to_le_bytes());
     add(&leases);

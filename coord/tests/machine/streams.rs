@@ -18,6 +18,7 @@ use quorate_core::StateMachine as _;
 use crate::{
     queues::{self, Replica},
     support::{bytes, entry, entry_at, put},
+    timelines,
     transactions::act_as_ann,
 };
 
@@ -529,5 +530,21 @@ fn the_state_hash_covers_contents() {
         let mut changed = ["a"; 4];
         changed[position] = "b";
         assert_ne!(hash(changed), hash(["a"; 4]), "{changed:?}");
+    }
+}
+
+#[test]
+fn a_restored_stream_issues_no_id_of_the_lost_timeline() {
+    let now_ms = timelines::NOW / 1000;
+    for last_ms in [now_ms - 5, now_ms + 5_000] {
+        let mut streams = Streams { time_ms: last_ms, ..Streams::new() };
+        streams.add(append("v")).unwrap();
+        streams.time_ms = now_ms - 1;
+
+        let mut lost = Streams { replica: streams.replica.clone(), ..streams };
+        let issued = (0..3).map(|_| lost.add(append("v")).unwrap()).max().unwrap();
+
+        timelines::begin(&mut streams.replica, timelines::NOW);
+        assert!(streams.add(append("v")).unwrap() > issued);
     }
 }

@@ -21,7 +21,7 @@ impl quorate::App for Idle {
 }
 
 #[tokio::test]
-async fn it_administers_an_application_and_leaves_a_server_alone() {
+async fn it_administers_an_application_and_a_server() {
     let dir = tempfile::tempdir().unwrap();
     let secret = secret();
     let run = async |words: String| {
@@ -41,5 +41,5 @@ async fn it_administers_an_application_and_leaves_a_server_alone() {
 
     let _server = node(dir.path(), server, &[server], &format!("QUORATE_SECRET={secret}"), "");
     voters(server, 1).await;
-    assert_exit(&run(format!("status --peers 127.0.0.1:{}", server + 1)).await, 1, "use `quorate doctor`");
+    assert_eq!(json(run(format!("status --peers 127.0.0.1:{} --json", server + 1)).await)["leader"], "1");
 }

@@ -129,7 +129,7 @@ async fn a_delete_is_found_in_the_log_and_undone() {
     new.nodes.iter_mut().for_each(|node| archive.serve(node, &[]));
     new.wait_for_leader().await;
     assert_eq!(keys(&new.nodes[1]).await, ["a", "b\x1b[2J"]);
-    assert_eq!(new.nodes[1].status().await.unwrap().header.unwrap().revision, 1003);
+    assert!(new.nodes[1].status().await.unwrap().header.unwrap().revision > crate::backup::FLOOR);
 
     // The new cluster writes to the same place, so a second restore must choose.
     until("both are listed", LIMIT, async || {
@@ -198,7 +198,7 @@ async fn a_failing_archive_shows_in_the_metrics_and_in_doctor() {
     fs::rename(&archive.location, &unmounted).unwrap();
     node.kv().put(PutRequest::new("key", "")).await.unwrap();
     let findings = until_failing(1.0).await;
-    assert!(has_line(&findings, &["PROBLEM", "the archive of member 1"]), "{findings}");
+    assert!(has_line(&findings, &["PROBLEM", "member 1 (Backup)", "can't write to"]), "{findings}");
     assert!(scrape(node.port + 2)["quorate_archive_lag_seconds{node=\"1\"}"] > 0.0);
 
     fs::rename(&unmounted, &archive.location).unwrap();

@@ -394,7 +394,8 @@ async fn etcdctl_saves_a_restorable_snapshot_and_mirrors_keys_back_to_etcd() {
     output_of(etcdctl(port, "snapshot save").arg(&saved));
     assert_eq!([&summary(&saved)["kind"], &summary(&saved)["revision"]], [&json!("backup"), &json!(3)]);
     let new = serve(&saved, 1).await;
-    assert_eq!(range(new.nodes[0].port, 0).await, range(port, 0).await);
+    let (restored, original) = (range(new.nodes[0].port, 0).await.unwrap(), range(port, 0).await.unwrap());
+    assert!(restored.0 > original.0 && restored.1 == original.1);
 
     // Earlier releases read only an archive with nothing after it.
     output_of(quorate().args(["backup", "--endpoints", &old.nodes[0].endpoint()]).arg(&backup));

@@ -94,7 +94,7 @@ async fn copies_run_apart_from_the_originals_or_are_refused() {
 }
 
 #[tokio::test]
-async fn a_backup_restored_on_every_node_gives_one_cluster_and_another_backup_is_refused() {
+async fn a_backup_restored_on_every_node_gives_one_cluster_and_another_backup_waits() {
     let site = Site::new();
     tokio::join!(site.back_up("a"), site.back_up("b"));
     let restore = |backup: &str, port| {
@@ -107,8 +107,8 @@ async fn a_backup_restored_on_every_node_gives_one_cluster_and_another_backup_is
     let _nodes = [first, second].map(|port| site.start(port, &site.ports, ""));
     voters(first, 2).await;
     let mut other = site.start(third, &site.ports, "");
-    assert_eq!(other.exit_code().await, Some(1));
-    assert!(other.log().contains("not restored from the same backup"));
+    until_some("the wait", LIMIT, async || other.log().contains("which has a quorum").then_some(())).await;
+    other.kill();
 
     fs::remove_dir_all(site.data(third)).unwrap();
     put(second, "c").await;
@@ -162,25 +162,17 @@ async fn no_command_writes_to_the_directory_of_a_waiting_node() {
 }
 
 #[tokio::test]
-async fn a_member_that_started_alone_joins_unless_it_has_accepted_writes() {
+async fn a_member_that_started_alone_stops_when_its_cluster_returns() {
     let site = Site::new();
     let ([first, second, third], [mut a, mut b, mut c]) = (site.ports, site.form("").await);
-    for has_writes in [false, true] {
-        [&mut a, &mut b, &mut c].into_iter().for_each(Process::kill);
-        fs::remove_dir_all(site.data(third)).unwrap();
-        c = site.start(third, &[third], "");
-        assert_eq!(keys(third).await, set(&[]));
-        if has_writes {
-            put(third, "stray").await;
-        }
-        [&mut a, &mut b].into_iter().for_each(Process::restart);
-        if !has_writes {
-            voters(third, 3).await;
-            assert_eq!(keys(third).await, set(&["a"]));
-        }
-    }
+    [&mut a, &mut b, &mut c].into_iter().for_each(Process::kill);
+    fs::remove_dir_all(site.data(third)).unwrap();
+    c = site.start(third, &[third], "");
+    put(third, "stray").await;
+
+    [&mut a, &mut b].into_iter().for_each(Process::restart);
     assert_eq!(c.exit_code().await, Some(1));
-    assert!(c.log().contains("To keep the peer's cluster"));
+    assert!(c.log().contains("has a cluster of its own"));
     put(first, "b").await;
     assert_eq!(keys(second).await, set(&["a", "b"]));
 }

@@ -39,11 +39,16 @@ async fn count(node: &Node) -> usize {
     one_command::keys(node.port).await.len()
 }
 
-/// Starts a node with an empty log file, and waits until it listens or has ended.
-async fn start(node: &mut Node, flags: &[&str]) {
+/// Starts a node with an empty log file.
+fn launch(node: &mut Node, flags: &[&str]) {
     fs::write(node.log(), "").unwrap();
     (node.bootstrap, node.says) = (false, Some("info,quorate_runtime_tokio::host::verifier=debug"));
     node.start_with(flags);
+}
+
+/// Also waits until it listens or has ended.
+async fn start(node: &mut Node, flags: &[&str]) {
+    launch(node, flags);
     until("the node starts", LONG, async || !node.runs() || node.status().await.is_some()).await;
 }
 
@@ -165,7 +170,10 @@ async fn nodes_restored_from_another_backup_are_refused() {
             for id in order {
                 let (node, backup) = (cluster.node(id), if odd.contains(&id) { &late } else { &early });
                 output_of(quorate().arg("restore").arg(backup).arg("--config").arg(node.config()));
-                start(node, &[]).await;
+
+                // It does not listen for clients before its cluster has a quorum.
+                launch(node, &[]);
+                node.logged(&["starting node"]).await;
             }
             for id in odd {
                 assert_refused(cluster.node(*id), "not restored from the same backup").await;

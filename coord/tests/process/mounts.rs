@@ -79,11 +79,11 @@ impl Fixture {
         until(&series, LIMIT, async || scrape(self.node().port + 2).get(&series) == Some(&value)).await;
     }
 
-    /// Waits until both the metrics and `doctor` report `state`.
-    async fn until_reported(&self, state: &str) {
+    /// Waits until the metrics report `state`, and checks that `doctor` says `what`.
+    async fn until_reported(&self, state: &str, what: &str) {
         self.until_metric(state, 1.0).await;
         let findings = String::from_utf8(self.run(&["doctor"]).stdout).unwrap();
-        assert!(has_line(&findings, &["PROBLEM", "the backups of member 1", state]), "{findings}");
+        assert!(has_line(&findings, &["PROBLEM", "member 1 (Backup)", what]), "{findings}");
     }
 }
 
@@ -135,7 +135,7 @@ async fn a_late_write_error_publishes_and_deletes_nothing() {
 #[tokio::test]
 async fn an_unusable_directory_is_reported_before_a_backup_is_due() {
     let fixture = Fixture::start("1h", &["rename-fails"]).await;
-    fixture.until_reported("failing").await;
+    fixture.until_reported("failing", "backup failed").await;
     fixture.node().logged(&["can't rename"]).await;
     assert_eq!(names(&fixture.share).len(), 1);
 }
@@ -144,7 +144,7 @@ async fn an_unusable_directory_is_reported_before_a_backup_is_due() {
 async fn a_hung_mount_is_reported_while_the_node_starts_serves_and_stops() {
     let mut fixture = Fixture::start("1s", &["hangs"]).await;
     admin(fixture.node(), &["put key value"]);
-    fixture.until_reported("overdue").await;
+    fixture.until_reported("overdue", "backup").await;
     fixture.node().logged(&["does not respond"]).await;
 
     fixture.disable("hangs");

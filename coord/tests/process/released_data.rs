@@ -72,7 +72,7 @@ async fn the_backup_restores() {
     let backup = cluster.dir.path().join("backup");
     let config = cluster.nodes[0].config();
     output_of(quorate().arg("restore").arg(backup).arg("--config").arg(config));
-    check(cluster).await;
+    check(cluster, true).await;
 }
 
 #[tokio::test]
@@ -105,16 +105,16 @@ async fn check_directory(name: &str) {
     let cluster = Cluster::manual(1);
     extract(V0_1_0, cluster.dir.path());
     fs::rename(cluster.dir.path().join(name), cluster.nodes[0].data()).unwrap();
-    check(cluster).await;
+    check(cluster, false).await;
 }
 
 /// Checks the contents twice, because the first start may convert the store.
-async fn check(mut cluster: Cluster) {
+async fn check(mut cluster: Cluster, is_restored: bool) {
     let node = &mut cluster.nodes[0];
     node.bootstrap = false;
     for start in 1..=2 {
         node.start();
-        check_keys_and_users(&node.endpoint(), start).await;
+        check_keys_and_users(&node.endpoint(), start, is_restored).await;
         node.kill();
     }
 }
@@ -139,7 +139,7 @@ async fn check_one_command(release: &str, data: &str) {
     );
     for start in 1..=2 {
         let mut server = Process::start(dir, "node", &line);
-        check_keys_and_users(&endpoint, start).await;
+        check_keys_and_users(&endpoint, start, is_restored).await;
         let root = log_in(&endpoint, "root");
         check_identity(&root, dir, is_restored).await;
         check_names(&root).await;
@@ -174,13 +174,26 @@ fn log_in(endpoint: &str, user: &str) -> Client {
 }
 
 /// Checks what every release wrote, and writes one key. `start` counts from 1.
-async fn check_keys_and_users(endpoint: &str, start: u32) {
+async fn check_keys_and_users(endpoint: &str, start: u32, is_restored: bool) {
     let root = log_in(endpoint, "root");
     check_history(&root).await;
     check_leases(&root).await;
     check_users(endpoint, &root).await;
     let last_released_revision = 1 + HISTORY.len() as i64;
-    assert_eq!(root.put("new", "value").await.unwrap(), last_released_revision + i64::from(start));
+    let revision = root.put("new", "value").await.unwrap();
+    if is_restored {
+        check_jump(&root, last_released_revision, revision).await;
+    } else {
+        assert_eq!(revision, last_released_revision + i64::from(start));
+    }
+}
+
+/// Checks that a restored state has ended at the revision `last`.
+async fn check_jump(root: &Client, last: i64, current: i64) {
+    assert!(current > crate::backup::FLOOR);
+    root.run(Get::all().revision(last)).await.unwrap();
+    let lost = root.run(Get::all().revision(last + 1)).await;
+    assert!(matches!(lost, Err(Error::Compacted { .. })), "{lost:?}");
 }
 
 async fn check_history(root: &Client) {

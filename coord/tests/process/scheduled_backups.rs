@@ -81,6 +81,12 @@ async fn backups_resume_when_their_directory_returns() {
     let [dir, moved] = ["backups", "moved"].map(|name| cluster.dir.path().join(name));
     fs::write(&dir, "not a directory").unwrap();
     let node = &mut cluster.nodes[0];
+
+    // Only a first start fails for it.
+    node.start();
+    node.logged(&["serving clients"]).await;
+    node.stop("TERM");
+
     node.start_with(&["--backup-interval=1s", "--backup-keep=1", "--backup-dir", dir.to_str().unwrap()]);
     node.logged(&["can't create the backup directory"]).await;
     fs::remove_file(&dir).unwrap();
@@ -94,6 +100,18 @@ async fn backups_resume_when_their_directory_returns() {
     fs::rename(&moved, &dir).unwrap();
     until("the old files are replaced", LIMIT, async || old.iter().all(|name| !dir.join(name).exists()))
         .await;
+}
+
+#[tokio::test]
+async fn a_first_start_fails_without_its_backup_directory() {
+    let mut cluster = Cluster::manual(1);
+    let dir = cluster.dir.path().join("backups");
+    fs::write(&dir, "not a directory").unwrap();
+
+    let node = &mut cluster.nodes[0];
+    node.start_with(&["--backup-dir", dir.to_str().unwrap()]);
+    assert_eq!(node.ended().await, Some(1));
+    node.logged(&["can't create the backup directory"]).await;
 }
 
 #[test]

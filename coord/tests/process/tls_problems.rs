@@ -176,7 +176,7 @@ async fn expiring_certificates_are_in_the_log_the_metrics_and_the_doctors_report
     ] {
         node.logged(&["WARN", name, "expires in", file]).await;
         assert_eq!(days_left(label), days);
-        assert!(has_line(&report, &["PROBLEM", name, &node.endpoint(), "expires in"]), "{report}");
+        assert!(has_line(&report, &["PROBLEM", "member 1 (Credentials)", name, "expires in"]), "{report}");
     }
     assert_eq!(days_left("peer_ca"), 3650.0);
     assert!(!report.contains("peer CA") && !node.log_text().contains("peer CA"), "{report}");

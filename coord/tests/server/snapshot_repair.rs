@@ -239,7 +239,12 @@ async fn scrub_repairs_idle_leader_and_followers() {
 
 #[tokio::test]
 async fn scrub_quarantines_an_older_snapshot() {
-    let mut cluster = Cluster::new(1, |cluster| cluster.scrub = Duration::from_millis(10)).await;
+    // It is kept only while the log reaches it.
+    let mut cluster = Cluster::new(1, |cluster| {
+        cluster.scrub = Duration::from_millis(10);
+        cluster.keep_entries = 100;
+    })
+    .await;
     let older = cluster.snapshot(1).await;
     cluster.write().await;
     cluster.snapshot(1).await;

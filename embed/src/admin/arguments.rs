@@ -7,15 +7,15 @@ use quorate_transport_quic::Credentials;
 
 use super::Failure;
 use crate::{
-    cluster::address::Address,
     env::replay_note::Place,
+    formation::address::Address,
     settings::{self, SECRET_VARIABLE, Trust, redact::redact},
 };
 
 pub(super) const EXAMPLES: &str = "\
-Reaches the nodes of an application over their peer ports (UDP). It needs their secret, in
-QUORATE_SECRET or --secret-file, or a peer certificate. A MEMBER is an id (3 or id=3), a name or
-an address.
+Reaches the nodes of an application or of the server over their peer ports (UDP), if they have an
+advertised address and no --id. It needs their secret, in QUORATE_SECRET or --secret-file, or a peer certificate.
+A MEMBER is an id (3 or id=3), a name or an address.
 
 Examples:
   export QUORATE_PEERS=a:7000,b:7000,c:7000
@@ -32,18 +32,21 @@ Exit codes:
 
 const RECOVERY: &str = "\
 Use it only if a majority of the voters is lost for good. If they can come back, start them
-instead: that loses nothing. Stop the node, and copy its directory first. Without --yes, this
-shows the end of the node's log and asks, so that you can choose the survivor with the newest.";
+instead: that loses nothing. Stop the node first. Without --yes, this shows the end of the node's
+log and asks, so that you can choose the survivor with the newest.
+
+It keeps the node's files in DIR/before-recovery-1. From a damaged directory it takes what is
+intact, and says what is not.";
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Task {
     /// Show each member and its problems, and how many more failures the cluster survives
     Status,
-    /// Exit with 0 if a quorum of ready voters remains without this member
+    /// Exit with 0 if the other voters can commit without this member
     SafeToStop { member: String },
     #[command(flatten)]
     Change(Change),
-    /// Drop a step that hangs or aborts on the nodes, at their next start
+    /// For an application: drop a step that hangs or aborts on the nodes, at their next start
     Skip {
         /// The step as a node's log or status names it, such as 1234 or 1234.0
         step: Place,
@@ -55,8 +58,11 @@ pub(super) enum Task {
         #[arg(value_parser = path())]
         dir: PathBuf,
         /// Accept that writes which this node has not received are lost
-        #[arg(long, required = true)]
+        #[arg(long, required_unless_present = "undo")]
         force_single: bool,
+        /// Put back the files from before the last recovery, unless its cluster has served
+        #[arg(long, conflicts_with = "force_single")]
+        undo: bool,
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
@@ -86,11 +92,13 @@ pub(super) enum Change {
     },
     /// Have a member take a snapshot, and compact its log
     Snapshot { member: String },
-    /// Switch to the version of the newest release; earlier releases cannot start afterwards
+    /// After a restore or a recovery: run deliveries and leader tasks, or grant leases at once
+    Resume,
+    /// For an application: switch to the version of the newest release; earlier releases cannot start afterwards
     SwitchVersion,
-    /// End a dispute: replace every other state with this member's, even a majority's
+    /// For an application: end a dispute, and replace every other state with this member's, even a majority's
     KeepState { member: String },
-    /// Set the service's time to that of the nodes' clocks, even if it goes back
+    /// For an application: set its time to that of the nodes' clocks, even if it goes back
     ResetClock,
 }
 

@@ -15,11 +15,11 @@ use super::{
     overview::{Client, Member, Overview, at, id_in},
 };
 use crate::{
-    cluster::{address::Address, admin::call},
     env::{
         admin::{Action, Outcome, Request},
         replay_note::Place,
     },
+    formation::{address::Address, admin::call},
     settings::escape::escape,
 };
 
@@ -102,6 +102,15 @@ pub(super) async fn make(client: &Client, change: &Change) -> Result<Output, Fai
             let id = member.id.to_string();
             Output::done(&format!("node {id} has taken a snapshot"), json!({ "member": id }))
         }
+        Change::Resume => {
+            let was_paused = ask(leader()?, Action::Resume(()), SHORT).await? == "true";
+            let text = if was_paused {
+                "the cluster is resumed"
+            } else {
+                "the cluster is not paused, so nothing was changed"
+            };
+            Output::done(text, json!({ "resumed": was_paused }))
+        }
         Change::SwitchVersion => {
             let version = switch_version(client, &overview, leader()?).await?;
             Output::done(&format!("the cluster is at version {version}"), json!({ "version": version }))
@@ -143,7 +152,7 @@ fn least_busy<'a>(overview: &'a Overview, leader: &'a Member) -> &'a Member {
 async fn switch_version(client: &Client, overview: &Overview, leader: &Member) -> Result<u32, Failure> {
     let release = |member: &Member| member.report.as_ref().ok().and_then(|report| report.release);
     let newest = overview.members.iter().filter_map(release).max();
-    let has_newest = |member: &&Member| newest.is_some() && release(member) == newest;
+    let has_newest = |member: &&Member| member.report.is_ok() && release(member) == newest;
 
     let mut failure = Failure::new(format!("node {} has not reported its version", leader.id));
     for member in overview.members.iter().filter(has_newest) {

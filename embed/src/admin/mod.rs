@@ -1,6 +1,6 @@
 //! The commands of `quorate cluster`, for your own program. Needs the feature `clap`.
 //!
-//! They reach any running application over its peer port, and need only its secret or certificates. `recover` works on the
+//! They reach any running application or server over its peer port, and need only its secret or certificates. `recover` works on the
 //! directory of a stopped node. Add them to your own command line:
 //!
 //! ```no_run
@@ -53,7 +53,7 @@ use arguments::{Connection, Task};
 use overview::Client;
 
 #[doc(hidden)]
-pub use recover::confirm;
+pub use recover::{ServerData, recover};
 
 /// The exit codes, as [`Command::run`] describes them.
 const FAILED: u8 = 1;
@@ -71,6 +71,8 @@ pub struct Command {
     /// Print JSON
     #[arg(long, global = true)]
     json: bool,
+    #[arg(skip)]
+    server: Option<ServerData>,
 }
 
 /// If the program's first argument is `cluster`, runs that [`Command`] and ends the process. Call it at the start of `main`.
@@ -98,6 +100,13 @@ impl Command {
     /// | 3 | It is unknown whether the change was made |
     pub async fn run(self) -> ExitCode {
         self.exit_code().await.into()
+    }
+
+    /// Lets `recover` work on the server's directories too.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_server(self, server: ServerData) -> Self {
+        Self { server: Some(server), ..self }
     }
 
     async fn exit_code(self) -> u8 {
@@ -133,7 +142,8 @@ impl Command {
             }
             Task::Change(change) => changes::make(&client()?, change).await,
             Task::Skip { step } => changes::skip(&client()?, *step).await,
-            Task::Recover { dir, yes, .. } => recover::run(dir, *yes),
+            Task::Recover { dir, undo: true, .. } => recover::undo(dir),
+            Task::Recover { dir, yes, .. } => recover::run(dir, *yes, self.server),
         }
     }
 }

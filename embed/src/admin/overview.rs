@@ -10,9 +10,11 @@ use tokio::task::JoinSet;
 
 use super::{Failure, arguments::Connection};
 use crate::{
-    cluster::{address::Address, admin::call},
+    cluster,
     env::admin::{Action, Details, Outcome, Report, Request},
+    formation::{address::Address, admin::call},
     members::Record,
+    settings::escape::escape,
 };
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -216,6 +218,9 @@ impl Overview {
 
         match self.members.iter().filter(is_meant).collect::<Vec<_>>()[..] {
             [member] => Ok(member),
+            [] if self.members.is_empty() => {
+                Err(Failure::new("no node that answers belongs to a cluster yet"))
+            }
             [] => Err(Failure::new(format!(
                 "cluster {} has no member \"{text}\"; its members have the ids [{}]",
                 ClusterId(self.cluster),
@@ -239,39 +244,60 @@ impl Overview {
     }
 
     /// Counts the ready voters apart from the member `without`. During a change, it counts the weaker side.
-    pub(super) fn quorum(&self, without: Option<u64>) -> Option<Quorum> {
+    pub(super) fn quorum(&self, without: Option<u64>) -> Option<ReadyVoters> {
         let Details { voters, outgoing, .. } = self.seats.as_ref()?;
         let is_ready =
             |id: &&u64| Some(**id) != without && self.members.iter().any(|it| it.id == **id && it.is_ready());
         let count =
-            |side: &Vec<u64>| Quorum { ready: side.iter().filter(is_ready).count(), voters: side.len() };
+            |side: &Vec<u64>| ReadyVoters { ready: side.iter().filter(is_ready).count(), voters: side.len() };
 
         // A joint configuration needs a majority of both sides (§6).
         [voters, outgoing].into_iter().filter(|side| !side.is_empty()).map(count).min_by_key(|it| it.spare())
     }
 
+    /// Returns the ready voters, with the links between them.
+    pub(super) fn links(&self) -> Option<cluster::Quorum> {
+        let Details { voters, outgoing, .. } = self.seats.as_ref()?;
+        let member = |id| self.members.iter().find(|member| member.id == id);
+
+        let is_ready = |id| member(id).is_some_and(Member::is_ready);
+        let reaches =
+            |from, to| member(from).and_then(Member::details).is_some_and(|it| it.reaches.contains(&to));
+        Some(cluster::Quorum::new(
+            [voters, outgoing],
+            self.leader().map(|leader| leader.id),
+            is_ready,
+            reaches,
+        ))
+    }
+
     /// Returns the answer, and its reason.
     pub(super) fn is_safe_to_stop(&self, id: u64) -> (bool, String) {
-        let Some(quorum) = self.quorum(Some(id)) else {
+        let Some((count, links)) = self.quorum(Some(id)).zip(self.links()) else {
             let why = "no node tells who the voters are, because all are starting";
             return (false, format!("it may not be safe to stop node {id}: {why}"));
         };
 
         let own_report = self.members.iter().filter(|it| it.id == id).flat_map(|it| &it.report);
-        let mut problems = own_report.flat_map(|report| &report.problems);
-        let has_unusable_credentials = problems.any(|problem| problem.kind == "Credentials");
-        if has_unusable_credentials {
-            let why = "it could not start again, because the files of its credentials are unusable";
-            return (false, format!("it is not safe to stop node {id}: {why}"));
+        if let Some(problem) = own_report.flat_map(|report| &report.problems).find(|it| it.prevents_restart) {
+            let why = escape(&problem.what);
+            return (
+                false,
+                format!("it is not safe to stop node {id}: it could not start again, because {why}"),
+            );
         }
 
-        let is_safe = quorum.spare().is_some();
-        let Quorum { ready, voters } = quorum;
-        let text = format!(
+        let is_safe = links.can_commit_without(id);
+        let ReadyVoters { ready, voters } = count;
+        let mut text = format!(
             "it is {}safe to stop node {id}: that leaves {ready} of {voters} voters ready, and a quorum needs {}",
             if is_safe { "" } else { "not " },
-            quorum.needed()
+            count.needed()
         );
+        if !is_safe {
+            let cuts = links.cuts().filter(|(a, b)| ![a, b].contains(&&id));
+            text.extend(cuts.map(|(a, b)| format!(", but nodes {a} and {b} cannot reach each other")));
+        }
         (is_safe, text)
     }
 }
@@ -282,12 +308,12 @@ pub(super) fn id_in(text: &str) -> Option<u64> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Quorum {
+pub(super) struct ReadyVoters {
     pub(super) ready: usize,
     pub(super) voters: usize,
 }
 
-impl Quorum {
+impl ReadyVoters {
     pub(super) const fn needed(self) -> usize {
         self.voters / 2 + 1
     }
@@ -318,6 +344,7 @@ mod tests {
                 term,
                 voters: voters.into(),
                 outgoing: outgoing.into(),
+                reaches: voters.into(),
                 ..Details::default()
             }),
             ..Report::default()
@@ -332,7 +359,7 @@ mod tests {
     #[test]
     fn only_ready_voters_count() {
         let found = overview([1, 2, 4, 5].map(|id| report(id, 1, &[1, 2, 3], &[])));
-        assert_eq!(found.quorum(None), Some(Quorum { ready: 2, voters: 3 }));
+        assert_eq!(found.quorum(None), Some(ReadyVoters { ready: 2, voters: 3 }));
         assert_eq!([1, 3, 4].map(|id| found.is_safe_to_stop(id).0), [false, true, true]);
     }
 

@@ -5,24 +5,55 @@ use std::{
     path::Path,
 };
 
+use quorate_storage_redb::Forced;
 use serde_json::json;
 
 use super::{Failure, Output};
 use crate::{error::Error, node::backup::Recovery, settings::escape::escape_path};
 
-pub(super) fn run(dir: &Path, is_confirmed: bool) -> Result<Output, Failure> {
-    let recovery = Recovery::inspect(dir).map_err(failure)?;
+/// What a recovery needs to know about the server's data. Not a stable interface.
+#[derive(Clone, Copy, Debug)]
+pub struct ServerData {
+    /// Returns the log entry that records the recovery.
+    pub record: fn(&Forced) -> Vec<u8>,
+}
+
+pub(super) fn run(dir: &Path, is_confirmed: bool, server: Option<ServerData>) -> Result<Output, Failure> {
+    recover(dir, is_confirmed, server).map_err(failure)?;
+
+    let text = "the node is the only member of a new cluster. Start it as usual, and the others with empty directories. Then follow `quorate cluster status`";
+    Ok(Output::done(text, json!({ "recovered": dir.display().to_string() })))
+}
+
+pub(super) fn undo(dir: &Path) -> Result<Output, Failure> {
+    Recovery::undo(dir).map_err(failure)?;
+    Ok(Output::done(
+        "the directory is as it was before the recovery",
+        json!({ "undone": dir.display().to_string() }),
+    ))
+}
+
+/// Warns, asks unless `is_confirmed`, and recovers the node. Also returns whether it is an application's. Not a stable
+/// interface.
+///
+/// # Errors
+/// As [`Recovery::force_single`].
+pub fn recover(dir: &Path, is_confirmed: bool, server: Option<ServerData>) -> Result<(Forced, bool), Error> {
+    Recovery::undo_if_interrupted(dir)?;
+    let recovery = Recovery::inspect(dir)?;
+    let server = server.filter(|_| !recovery.is_application());
+    if server.is_none() {
+        recovery.check_application()?;
+    }
 
     // An operator who cannot see the warning has not consented.
     writeln!(io::stderr(), "{}: {recovery}", escape_path(dir))
-        .map_err(|error| Failure::new(format!("nothing was changed: can't print the warning: {error}")))?;
+        .map_err(|error| Error::Backup(format!("nothing was changed: can't print the warning: {error}")))?;
     if !is_confirmed {
-        confirm().map_err(Failure::new)?;
+        confirm().map_err(|why| Error::Backup(why.into()))?;
     }
 
-    recovery.force_single().map_err(failure)?;
-    let text = "the node is the only member of a new cluster. Start it as usual, and then the others with empty directories";
-    Ok(Output::done(text, json!({ "recovered": dir.display().to_string() })))
+    Ok((recovery.force_single_with(server.map(|server| server.record))?, server.is_none()))
 }
 
 fn failure(error: Error) -> Failure {
@@ -32,11 +63,8 @@ fn failure(error: Error) -> Failure {
     }
 }
 
-/// Asks the operator to type "yes". Not a stable interface.
-///
-/// # Errors
-/// Why nothing must be changed.
-pub fn confirm() -> Result<(), &'static str> {
+/// Asks the operator to type "yes". The error says why nothing must be changed.
+fn confirm() -> Result<(), &'static str> {
     if !io::stdin().is_terminal() {
         return Err("nothing was changed: stdin is not a terminal; confirm with --yes");
     }

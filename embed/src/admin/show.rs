@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{
     Output,
-    overview::{Member, Overview, Quorum},
+    overview::{Member, Overview, ReadyVoters},
 };
 use crate::{
     env::admin::{Report, ReportedProblem},
@@ -30,7 +30,8 @@ pub(super) fn status(overview: &Overview) -> Output {
     let has_strangers = overview.strangers.values().any(Result::is_ok);
     let is_sound =
         |member: &Member| member.report.as_ref().is_ok_and(|it| it.is_ready && it.problems.is_empty());
-    let is_good = !has_strangers && overview.members.iter().all(is_sound);
+    let has_cut = overview.links().is_some_and(|links| links.cuts().next().is_some());
+    let is_good = !has_strangers && !has_cut && overview.members.iter().all(is_sound);
 
     let mut text = format!("{}\n", summary(overview));
     if !overview.members.is_empty() {
@@ -53,8 +54,9 @@ fn summary(overview: &Overview) -> String {
         overview.leader().map_or("No leader answers".into(), |leader| format!("Node {} leads", leader.id));
     let quorum = match overview.quorum(None) {
         None => "No node tells who the voters are".to_owned(),
-        Some(quorum @ Quorum { ready, voters }) => {
-            let verdict = match quorum.spare() {
+        Some(quorum @ ReadyVoters { ready, voters }) => {
+            let verdict = match overview.links().and_then(|links| links.spare()) {
+                None if quorum.spare().is_some() => "but no majority of them reach each other".to_owned(),
                 None => format!("and a quorum needs {}", quorum.needed()),
                 Some(0) => "so the cluster survives no further failure".to_owned(),
                 Some(1) => "so the cluster survives 1 more failure".to_owned(),
@@ -99,7 +101,7 @@ fn row(overview: &Overview, member: &Member) -> [String; COLUMNS.len()] {
         Some(report.map_or("unreachable", |it| &it.role).to_owned()),
         Some(if member.is_ready() { "yes" } else { "no" }.to_owned()),
         report.and_then(|it| it.release).map(|release| release.to_string()),
-        details.map(|it| format!("{:08x}", it.build)),
+        details.and_then(|it| it.build).map(|build| format!("{build:08x}")),
         report.map(|it| it.library.clone()),
         report.and_then(|it| it.version).map(|version| version.to_string()),
         report.and_then(|it| it.lag).map(|lag| lag.to_string()),
@@ -127,15 +129,19 @@ fn table(rows: &[[String; COLUMNS.len()]]) -> String {
 fn problem_lines(overview: &Overview) -> Vec<String> {
     let of_report = |subject: &str, report: &Report| {
         let line =
-            |ReportedProblem { kind, what, advice }: &_| format!("{subject} ({kind}): {what}. {advice}");
+            |ReportedProblem { kind, what, advice, .. }: &_| format!("{subject} ({kind}): {what}. {advice}");
         report.problems.iter().map(line).collect::<Vec<_>>()
     };
 
-    let has_quorum = overview.quorum(None).and_then(Quorum::spare).is_some();
+    // The advice for a lost machine would do harm to one that runs.
+    let is_running = |why: &str| why.contains("does not trust");
+
+    let has_quorum = overview.quorum(None).and_then(ReadyVoters::spare).is_some();
     let mut lines = Vec::new();
     for Member { id, report, .. } in &overview.members {
         match report {
             Ok(report) => lines.extend(of_report(&format!("node {id}"), report)),
+            Err(why) if is_running(why) => lines.push(format!("node {id} runs, but with other credentials: {why}")),
             Err(why) if has_quorum => lines.push(format!(
                 "node {id} does not answer: {why}. If it is gone for good, add a new node, and run `remove {id}`"
             )),
@@ -143,7 +149,14 @@ fn problem_lines(overview: &Overview) -> Vec<String> {
         }
     }
 
-    let has_silent_member = overview.members.iter().any(|member| member.report.is_err());
+    for (a, b) in overview.links().iter().flat_map(crate::cluster::Quorum::cuts) {
+        lines.push(format!(
+            "nodes {a} and {b} cannot reach each other. Check that UDP gets through between their peer ports"
+        ));
+    }
+
+    let has_silent_member =
+        overview.members.iter().any(|member| member.report.as_ref().is_err_and(|why| !is_running(why)));
     if !has_quorum && has_silent_member {
         lines.push("Start the missing voters. If most are gone for good, see `recover --help`".into());
     }
@@ -187,7 +200,7 @@ fn to_json(overview: &Overview, is_healthy: bool) -> Value {
         "cluster": cluster_name(overview.cluster),
         "healthy": is_healthy,
         "leader": overview.leader().map(|leader| leader.id.to_string()),
-        "survives": overview.quorum(None).and_then(Quorum::spare),
+        "survives": overview.links().and_then(|links| links.spare()),
         "members": Vec::from_iter(overview.members.iter().map(member)),
         "others": Vec::from_iter(strangers),
     })
@@ -207,12 +220,12 @@ fn add_answer(fields: &mut Value, answer: &Result<Report, String>) {
     fields["role"] = json!(report.map_or("unreachable", |it| &it.role));
     fields["ready"] = json!(report.is_some_and(|it| it.is_ready));
     fields["release"] = json!(report.and_then(|it| it.release));
-    fields["build"] = json!(details.map(|it| format!("{:08x}", it.build)));
+    fields["build"] = json!(details.and_then(|it| it.build).map(|build| format!("{build:08x}")));
     fields["quorate"] = json!(report.map(|it| &it.library));
     fields["version"] = json!(report.and_then(|it| it.version));
     fields["lag"] = json!(report.and_then(|it| it.lag));
     fields["applied"] = json!(details.map(|it| it.applied));
-    fields["confirmed"] = json!(details.map(|it| it.confirmed));
+    fields["confirmed"] = json!(details.and_then(|it| it.confirmed));
     fields["state_bytes"] = json!(details.and_then(|it| it.state_bytes));
     fields["log_entries"] = json!(details.map(|it| it.log_entries));
     fields["free_bytes"] = json!(details.and_then(|it| it.free_bytes));

@@ -18,7 +18,7 @@
 //! older than a week. [`History`](crate::history::History) replays an archive, and writes a backup of any moment in it.
 //!
 //! A bucket that is slow, full or unreachable delays no command and fills no disk. The
-//! [status](crate::ProblemKind::Archive) reports it. `docs/archive.md` in the repository has the details.
+//! [status](crate::ProblemKind::Backup) reports it. `docs/archive.md` in the repository has the details.
 
 // | Module | Job |
 // | --- | --- |
@@ -219,6 +219,13 @@ impl Archive {
         }
 
         Ok(())
+    }
+
+    /// Returns the location if any cluster has written to it.
+    pub(crate) async fn location_if_used(&self) -> Result<Option<String>, String> {
+        self.objects.prepare().await?;
+        let objects = self.objects.list("", None).await?;
+        Ok((!objects.is_empty()).then(|| self.objects.location()))
     }
 }
 

@@ -270,10 +270,11 @@ impl Site {
         let cluster = Cluster::start_with(3, move |builder, position| {
             let (archive, answer_delays, work_delays) = shared.clone();
             let builder = builder.archive(archive).hooks(|hooks| {
-                let (network, clock) = hooks.network_and_clock.take().unwrap();
+                let (network, clock) = (hooks.network.take().unwrap(), hooks.clock.take().unwrap());
                 let network = SlowAnswers { inner: network, position, delays: answer_delays };
                 let clock = SlowWork { inner: clock, position, delays: work_delays };
-                hooks.network_and_clock = Some((Arc::new(network), Arc::new(clock)));
+                hooks.network = Some(Arc::new(network));
+                hooks.clock = Some(Arc::new(clock));
             });
             builder.start(Brittle)
         });

@@ -3,9 +3,9 @@
 use std::{any::Any, sync::Arc};
 
 use crate::{
+    cluster::Meter,
     env::{Clock, Environment, Network, space::Space},
     error::{Error, Result},
-    node::Meter,
     state::{Replicate, sinks::Observer},
 };
 
@@ -16,12 +16,23 @@ pub struct Hooks {
     pub environment: Option<Environment>,
     /// Replaces the size of a snapshot from which followers take turns, and the leader fetches one of theirs.
     pub large_state_bytes: Option<u64>,
-    /// Replaces only the network and the clock, in a test cluster.
-    pub(crate) network_and_clock: Option<(Arc<dyn Network>, Arc<dyn Clock>)>,
+    /// Replaces only the network, in a test cluster.
+    pub(crate) network: Option<Arc<dyn Network>>,
+    /// Replaces only the wall clock.
+    pub clock: Option<Arc<dyn Clock>>,
     /// Replaces the measurement of the disk's free space.
-    pub(super) meter: Option<Meter>,
+    pub(super) meter: Option<Measure>,
     /// Holds an `Arc<dyn Observer<S>>`, because a builder does not know `S`.
     observer: Option<Arc<dyn Any + Send + Sync>>,
+}
+
+#[derive(Clone)]
+pub(super) struct Measure(pub(super) Meter);
+
+impl std::fmt::Debug for Measure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("..")
+    }
 }
 
 impl Hooks {
@@ -32,7 +43,7 @@ impl Hooks {
 
     /// Makes the node call `measure` for its disk's free space.
     pub fn measure_space(&mut self, measure: impl Fn() -> Space + Send + Sync + 'static) {
-        self.meter = Some(Meter::Hook(Some(Arc::new(measure))));
+        self.meter = Some(Measure(Arc::new(measure)));
     }
 
     pub(super) fn observer<S: Replicate>(&self) -> Result<Option<Arc<dyn Observer<S>>>> {

@@ -21,8 +21,10 @@ use quorate_transport_quic::Credentials;
 
 use crate::{
     archive::Archive,
+    cluster::backup::Schedule,
     env::{Health, state_dir::Contents},
-    node::{KeyLimits, backup::Schedule},
+    formation::Manual,
+    node::KeyLimits,
     settings::{Trust, from_secrets},
 };
 #[cfg(doc)]
@@ -69,6 +71,8 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
         backups: None,
         archive: None,
         restore: None,
+        resume: None,
+        manual: None,
         health: Health::new(),
         hooks: Hooks::default(),
     }
@@ -123,6 +127,8 @@ pub struct Builder {
     backups: Option<Schedule>,
     archive: Option<Archive>,
     restore: Option<PathBuf>,
+    resume: Option<String>,
+    manual: Option<Manual>,
     health: Health,
     hooks: Hooks,
 }
@@ -168,6 +174,21 @@ impl Builder {
     pub fn credentials(mut self, credentials: Credentials) -> Self {
         self.credentials = Some(Ok(credentials));
         self.trust = None;
+        self
+    }
+
+    /// Gives the node of [`Builder::start_member`] an identity that the operator has assigned, in place of this builder's
+    /// addresses and credentials.
+    #[doc(hidden)]
+    pub fn manual(mut self, manual: Manual) -> Self {
+        self.manual = Some(manual);
+        self
+    }
+
+    /// Makes the node report to a handle that outlives this builder.
+    #[doc(hidden)]
+    pub fn reporting_to(mut self, health: Health) -> Self {
+        self.health = health;
         self
     }
 
@@ -257,7 +278,7 @@ impl Builder {
 
     /// Sets for how long the cluster remembers the keys of this node's [`propose_once`](Node::propose_once), from 1 s to
     /// 366 days, and at how many keys it refuses new ones. The defaults of one hour and 1,000,000 allow 277 new keys a
-    /// second. The [status](crate::ProblemKind::Keys) warns before they run out.
+    /// second. The [status](crate::ProblemKind::Space) warns before they run out.
     ///
     /// Time in which the whole cluster is down does not count. A key takes 100 to 300 bytes of memory, and its reply
     /// if that has more than 16 bytes. [Tables](crate::tables) keep the keys on disk instead, and an
@@ -355,7 +376,7 @@ impl Builder {
     /// Keeps a [continuous backup](crate::archive) in `archive`, from which any moment can be
     /// [restored](crate::history). Give all nodes the same one: whichever leads writes it.
     ///
-    /// The node starts and serves even if the archive cannot be reached, and its [status](crate::ProblemKind::Archive) then
+    /// The node starts and serves even if the archive cannot be reached, and its [status](crate::ProblemKind::Backup) then
     /// says so. It holds its last 32 MiB of entries in memory.
     pub fn archive(mut self, archive: Archive) -> Self {
         self.archive = Some(archive);
@@ -374,7 +395,8 @@ impl Builder {
     /// | other data, or a peer with other data or another backup | fails with [`Error::Backup`], and replaces nothing |
     /// | no data, and a peer that does not answer | waits, and logs why |
     ///
-    /// Remove the setting once the cluster runs, because every start reads the file.
+    /// The new cluster runs no deliveries and no leader tasks until it is [resumed](Node::resume). Its indexes and outbox
+    /// ids continue above those of the old one. Remove the setting once it runs, because every start reads the file.
     ///
     /// ```
     #[doc = include_str!("../doctest_prelude.txt")]
@@ -393,6 +415,13 @@ impl Builder {
     /// ```
     pub fn restore(mut self, file: impl Into<PathBuf>) -> Self {
         self.restore = Some(file.into());
+        self
+    }
+
+    /// [Resumes](Node::resume) the cluster if it has this id, which the status of a paused one shows. It is for a node
+    /// that `quorate cluster` cannot reach. A later restore has another id, so the setting can stay.
+    pub fn resume(mut self, cluster: impl Into<String>) -> Self {
+        self.resume = Some(cluster.into());
         self
     }
 

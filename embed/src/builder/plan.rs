@@ -7,14 +7,16 @@ use quorate_runtime_tokio::{Resend, SnapshotLimits};
 
 use super::{Builder, skips::Skips};
 use crate::{
-    cluster::{RaftBuilder, Settings, Start, address::Address, system},
+    cluster::{self, DiskSpace},
     env::{BoxedFuture, Environment, build},
     error::{Error, Result},
     format::envelope,
+    formation::{RaftBuilder, Settings, Start, address::Address, system},
     members::control::{RegistryType, Seats},
-    node::{CheckPolicy, Guard, Limits, Meter, Options, entry_overhead},
+    node::{CheckPolicy, Guard, Limits, Options, entry_overhead},
     problem::record_panic_locations,
     replica::Checks,
+    settings,
     state::{Kind, Monitor},
 };
 
@@ -63,15 +65,7 @@ impl Plan {
                 )));
             }
 
-            if let Some(backups) = &builder.backups {
-                backups.validate()?;
-                backups.check_first_start(&builder.dir).await?;
-            }
-
-            if let Some(archive) = &builder.archive {
-                archive.validate()?;
-                archive.check_apart_from(&builder.dir)?;
-            }
+            let operations = builder.operations().await?;
 
             // A state in memory may have no hash, and then there is nothing to compare.
             let config = &mut builder.config;
@@ -103,22 +97,7 @@ impl Plan {
                 large_state_bytes: builder.hooks.large_state_bytes,
             };
 
-            let backups = builder.backups.clone();
-            let meter = if is_real { Meter::Directory(builder.dir.clone()) } else { Meter::Hook(None) };
-            let options = Options {
-                kind,
-                release: app,
-                policy,
-                limits,
-                initial_hash,
-                backups,
-                archive: builder.archive.clone(),
-                dir: is_real.then(|| builder.dir.clone()),
-                meter: builder.hooks.meter.clone().unwrap_or(meter),
-                trust: builder.trust.clone(),
-                health: builder.health(),
-            };
-
+            let options = Options { kind, release: app, policy, limits, initial_hash, operations };
             Ok(Self { builder, options, snapshot_speedup, skips })
         })
     }
@@ -149,15 +128,19 @@ impl Plan {
         dir: Option<PathBuf>,
     ) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
-            let Options { policy, kind, health, .. } = &self.options;
+            let Options { policy, kind, operations, .. } = &self.options;
             monitor.failures.set_build(policy.build);
 
             if let Some(dir) = dir
                 && kind.is_typed()
             {
-                self.skips.install(monitor, &dir, health, policy.tick).await;
+                self.skips.install(monitor, &dir, &operations.health, policy.tick).await;
             }
         })
+    }
+
+    pub(super) fn disk_space(&self) -> Arc<DiskSpace> {
+        self.builder.disk_space()
     }
 
     pub(super) fn begin(&self, registry: RegistryType) -> BoxedFuture<'static, Result<Start>> {
@@ -165,7 +148,14 @@ impl Plan {
     }
 
     /// Adjusts Raft's settings for the replica that reports to `monitor`.
-    pub(super) fn tune(&self, raft: RaftBuilder, monitor: &Arc<Monitor>, guard: Arc<Guard>) -> RaftBuilder {
+    pub(super) fn tune(
+        &self,
+        raft: RaftBuilder,
+        monitor: &Arc<Monitor>,
+        space: &Arc<DiskSpace>,
+        guard: &Arc<Guard>,
+    ) -> RaftBuilder {
+        let guard = space.guard(Some(guard.clone()));
         let raft = raft.leader_preference(self.builder.priority).max_snapshot_speedup(self.snapshot_speedup);
         let abandon_after = self.options.policy.tick * ABANDON_TICKS;
         let raft =
@@ -189,6 +179,32 @@ fn build_of(executable: u32, type_name: &str) -> u64 {
 }
 
 impl Builder {
+    /// Checks the settings of the operations, which are the same for every state.
+    pub(super) async fn operations(&self) -> Result<cluster::Options> {
+        if let Some(schedule) = &self.backups {
+            schedule.validate()?;
+            schedule.check_first_start(&self.dir).await?;
+        }
+        if let Some(archive) = &self.archive {
+            archive.validate()?;
+            archive.check_apart_from(&self.dir)?;
+        }
+
+        let resume = self.resume.as_deref().map(settings::cluster_id).transpose();
+        Ok(cluster::Options {
+            resume: resume.map_err(|why| Error::Config(format!("resume: {why}")))?,
+            tick: self.config.election_timeout,
+            schedule: self.backups.clone(),
+            archive: self.archive.clone(),
+            health: self.health(),
+        })
+    }
+
+    pub(super) fn disk_space(&self) -> Arc<DiskSpace> {
+        let is_real = self.hooks.environment.is_none();
+        DiskSpace::new(is_real.then(|| self.dir.clone()), self.hooks.meter.clone().map(|measure| measure.0))
+    }
+
     /// Binds the port and locks the directory, for a member whose application has `app_version`, or 0.
     pub(super) fn begin(
         self,
@@ -198,14 +214,13 @@ impl Builder {
         Box::pin(async move {
             let settings = self.settings(registry.protocol, app_version).map_err(Error::Config)?;
 
-            let environment = if let Some(environment) = self.hooks.environment {
+            let mut environment = if let Some(environment) = self.hooks.environment {
                 // The simulator replaces everything.
                 environment
-            } else if let Some((network, clock)) = self.hooks.network_and_clock {
+            } else if let Some(network) = self.hooks.network {
                 // A test cluster has a real directory, but no port.
                 Environment {
                     network: Some(network),
-                    clock,
                     ..system::environment(self.dir, self.state, None, None, None).await?
                 }
             } else {
@@ -215,6 +230,9 @@ impl Builder {
                     .await?
             };
 
+            if let Some(clock) = self.hooks.clock {
+                environment.clock = clock;
+            }
             Start::begin(settings, environment, registry).await
         })
     }
@@ -279,7 +297,14 @@ impl Builder {
             ));
         }
 
+        let dir = self.backups.as_ref().map(|schedule| schedule.dir.clone());
+        let is_restore_ignored = self.restore.is_none()
+            && std::env::var_os("QUORATE_RESTORE").is_some_and(|file| !file.is_empty());
+        let has_places = dir.is_some() || self.archive.is_some() || is_restore_ignored;
+        let places = cluster::backup::Places { dir, archive: self.archive.clone(), is_restore_ignored };
+
         Ok(Settings {
+            backups: if has_places { Some(Arc::new(places)) } else { None },
             advertise,
             peers,
             name: self.name.clone(),
@@ -295,6 +320,7 @@ impl Builder {
             protocol,
             app_version,
             restore: self.restore.clone(),
+            trust: self.trust.clone(),
             health: self.health(),
         })
     }

@@ -95,7 +95,7 @@ impl Skips {
         };
 
         let problem =
-            Problem::new(ProblemKind::Skipping, what, "Remove the variable once all nodes are ready");
+            Problem::new(ProblemKind::Stalled, what, "Remove the variable once all nodes are ready");
         warn!("{problem}");
         monitor.problems.set("skip", problem);
     }
@@ -105,7 +105,7 @@ fn report_crash(monitor: &Monitor, place: Place) -> Problem {
     let what = format!("the node's previous run ended while it was applying the step at index {place} again");
     let advice = "If that step aborts or hangs on all nodes, start them with a corrected release. Or";
 
-    let problem = Problem::new(ProblemKind::Crashed, what, advice).skippable(place);
+    let problem = Problem::new(ProblemKind::Stalled, what, advice).skippable(place);
     error!("{problem}");
     monitor.problems.set("replay", problem.clone());
     problem

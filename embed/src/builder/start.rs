@@ -14,9 +14,10 @@ use quorate_runtime_tokio::{self as runtime, AnyMachine};
 
 use super::{Builder, builder, plan::Plan};
 use crate::{
-    cluster::{self, Member, RaftBuilder},
+    cluster::{Member, Running},
     env::{MachineContext, StateDir, state_dir::Contents},
     error::{Error, Result},
+    formation::{self, RaftBuilder},
     members::{Registry, control::RegistryType},
     node::{AnyNode, Guard, Node},
     replica::Replica,
@@ -119,47 +120,48 @@ impl Builder {
     /// **Advanced.** Starts a state machine that holds the [member list](crate::members) itself, without sessions.
     /// `tune` adjusts the runtime's builder.
     ///
-    /// Returns as soon as the node has a store and runs, without waiting for a quorum. It does not support
-    /// [`backups`](Builder::backups), [`archive`](Builder::archive) or [`health`](Builder::health).
+    /// Returns as soon as the node has a store and runs, without waiting for a quorum. Call [`Member::until_ready`] or
+    /// [`Member::until_joined`] next.
     ///
     /// # Errors
     /// As [`Builder::start`].
     pub async fn start_member<M: Registry>(
-        self,
+        mut self,
         mut new: impl FnMut() -> M,
-        mut tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M>,
+        mut tune: impl FnMut(runtime::Builder<M>) -> runtime::Builder<M> + Send,
     ) -> Result<Member<M>> {
-        if self.backups.is_some() || self.archive.is_some() {
-            return Err(Error::Config(
-                "`start_member` does not support scheduled backups or an archive".into(),
-            ));
-        }
+        self.health = self.health.for_start();
+        let health = self.health();
 
         let priority = self.priority;
-        let new = |_| ready(Ok(AnyMachine::new(new())));
-        let tune = |raft: RaftBuilder| tune(raft.leader_preference(priority).retype()).retype();
+        let space = self.disk_space();
+        let guard = space.guard(None);
+        let tune = |raft: RaftBuilder| {
+            let raft = raft.leader_preference(priority).guard_snapshots(guard.clone());
+            tune(raft.retype()).retype()
+        };
+        let start = async {
+            let options = self.operations().await?;
+            let registry = RegistryType::of::<M>();
 
-        let start = self.begin(0, RegistryType::of::<M>()).await?;
-        start.run(new, tune).await.map(Member::new)
-    }
+            let member = if let Some(manual) = self.manual.take() {
+                let settings = self.settings(M::PROTOCOL, 0).map_err(Error::Config)?;
+                let machine = AnyMachine::new(new());
+                formation::manual::start(manual, self.dir, settings, machine, registry, Box::new(tune))
+                    .await?
+            } else {
+                let new = |_| ready(Ok(AnyMachine::new(new())));
+                self.begin(0, registry).await?.run(new, tune).await?
+            };
 
-    /// Like [`Builder::start_member`], with an identity that the operator has assigned. The addresses and credentials
-    /// of this builder are not used.
-    #[doc(hidden)]
-    pub async fn start_manual_member<M: Registry>(
-        self,
-        manual: cluster::Manual,
-        machine: M,
-        tune: impl FnOnce(runtime::Builder<M>) -> runtime::Builder<M> + Send,
-    ) -> Result<Member<M>> {
-        let settings = self.settings(M::PROTOCOL, 0).map_err(Error::Config)?;
-        let machine = AnyMachine::new(machine);
-        let tune =
-            Box::new(|raft: RaftBuilder| tune(raft.leader_preference(self.priority).retype()).retype());
+            let running = Running::new(member, space, &options);
+            running.begin(None).await;
+            Ok(Member::new(running, guard.clone()))
+        };
 
-        let start =
-            cluster::manual::start(manual, self.dir, settings, machine, RegistryType::of::<M>(), tune);
-        start.await.map(Member::new)
+        let member = health.track(None, start).await?;
+        health.waiting("it has yet to catch up with a quorum of its cluster");
+        Ok(member)
     }
 
     async fn start_on_disk<E: Engine>(
@@ -193,7 +195,7 @@ impl Builder {
 
             // The attempts take turns, but the compiler cannot know that.
             let new = Mutex::new(new);
-            cluster::restarting(|| {
+            formation::restarting(|| {
                 let events = Publisher::new(plan.event_buffer());
                 let sinks = Sinks::new(events, Arc::default(), observer.clone());
                 attempt(&plan, sinks, |context, sinks| {
@@ -202,7 +204,7 @@ impl Builder {
             })
             .await
         };
-        health.track(S::PrivateAdapter::VERSION, start).await
+        health.track(Some(S::PrivateAdapter::VERSION), start).await
     }
 }
 
@@ -229,10 +231,12 @@ async fn attempt<S: Replicate, F: Future<Output = Result<S::Machine>>>(
 
     let start = plan.begin(RegistryType::of::<Replica<S::Machine>>()).await?;
     let guard = Guard::new(monitor.clone(), plan.options.policy);
-    let member = start.run(new_replica, |raft| plan.tune(raft, monitor, guard.clone())).await;
+    let space = plan.disk_space();
+    let member = start.run(new_replica, |raft| plan.tune(raft, monitor, &space, &guard)).await;
     let member = member.map_err(|error| root_cause(error, monitor))?;
 
-    let node = AnyNode::start(member, Replica::<S::Machine>::downcast, guard, &plan.options).await?;
+    let running = Running::new(member, space, &plan.options.operations);
+    let node = AnyNode::start(running, Replica::<S::Machine>::downcast, guard, &plan.options).await?;
     Ok(Node::new(node, sinks.events.downgrade()))
 }
 

@@ -15,8 +15,8 @@ use tracing::warn;
 use super::{Builder, builder};
 use crate::{
     archive,
-    cluster::address::Address,
     error::{Error, Result},
+    formation::address::Address,
     node::KeyLimits,
     settings::{self, SECRET_VARIABLE, Trust, escape::escape, redact::redact},
 };
@@ -55,7 +55,7 @@ impl Builder {
     /// | `ADVERTISE`, `PEERS`, `LISTEN_PEER` | [`advertise`](Builder::advertise), [`peers`](Builder::peers), [`listen`](Builder::listen) |
     /// | `SECRET` or `SECRET_FILE` | [`secret`](Builder::secret) |
     /// | `PEER_CA`, `PEER_CERT` and `PEER_KEY` | [`credentials`](Builder::credentials), from PEM files |
-    /// | `NAME`, `PRIORITY`, `MAX_LEARNERS`, `VOTERS`, `FORGET_AFTER`, `ELECTION_TIMEOUT` | The settings with these names |
+    /// | `NAME`, `PRIORITY`, `MAX_LEARNERS`, `VOTERS`, `FORGET_AFTER`, `ELECTION_TIMEOUT`, `JOIN_ONLY`, `RESTORE`, `RESUME` | The settings with these names |
     /// | `BACKUP_DIR`, `BACKUP_INTERVAL`, `BACKUP_KEEP` | [`backups`](Builder::backups); by default every hour, and 24 |
     /// | `ARCHIVE`, `ARCHIVE_KEY` or `ARCHIVE_KEY_FILE`, `ARCHIVE_INTERVAL`, `ARCHIVE_RETENTION` | [`archive`](Builder::archive), with the feature `archive` |
     /// | `HEARTBEAT_INTERVAL`, `SNAPSHOT_ENTRIES`, `SNAPSHOT_BYTES`, `SNAPSHOT_KEEP`, `SNAPSHOT_RATE` | The runtime's [`config`](Builder::config) |
@@ -64,7 +64,7 @@ impl Builder {
     ///
     /// | `QUORATE_` and | Sets |
     /// | --- | --- |
-    /// | `RESTORE`, `JOIN_ONLY`, `SWITCH_MANUALLY`, `ADOPT_CONFIRMED_STATE`, `STOP_ON_DIVERGENCE`, `PROPOSE_TIMEOUT` | The settings with these names |
+    /// | `SWITCH_MANUALLY`, `ADOPT_CONFIRMED_STATE`, `STOP_ON_DIVERGENCE`, `PROPOSE_TIMEOUT` | The settings with these names |
     /// | `IDEMPOTENCY_LIFETIME`, `IDEMPOTENCY_KEYS` | [`remember_keys`](Builder::remember_keys) |
     ///
     /// A time looks like `500ms` or `1h30m`, a size like `64MiB`, and a switch is `true` or `false`. The running node
@@ -189,6 +189,7 @@ impl Variables {
         }
 
         builder.restore = self.path("RESTORE")?;
+        builder.resume = self.value("RESUME", |id| settings::cluster_id(id).map(|_| id.to_owned()))?;
         self.update(&mut builder.switch_manually, "SWITCH_MANUALLY", settings::boolean)?;
         self.update(&mut builder.adopt_confirmed_state, "ADOPT_CONFIRMED_STATE", settings::boolean)?;
         self.update(&mut builder.stop_on_divergence, "STOP_ON_DIVERGENCE", settings::boolean)

@@ -1,163 +1,132 @@
-//! Carries an operator's request to a node, and answers it there even before Raft runs (decision 62).
+//! Carries out the requests of `quorate cluster` that need a running node (decision 62).
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use quorate_core::NodeId;
+use quorate_runtime_tokio::ControlError;
 use tokio::time::timeout;
-use tracing::{info, warn};
 
-use super::{
-    presence::Presence,
-    protocol::{self, Refusal},
-};
+use super::{Operations, space::Ledger};
 use crate::{
     env::{
-        Health,
-        admin::{Action, Outcome, Report, ReportedProblem, Request, Response},
-        replay_note::Place,
-        skip_file,
+        BoxedFuture,
+        admin::{Action, Details},
+        backup_file::Source,
     },
-    error::{Error, Result},
-    members::Record,
+    error::{Error, Result, Stopped},
+    formation::address::Address,
+    members::{Kind, control::UpdateError},
 };
 
-/// The most concurrent requests from operators. They share the port's limit of calls with joining peers, so they get
-/// only a part of it.
-pub(super) const MAX_REQUESTS: usize = 16;
+/// How long a membership call waits before it reports an unknown outcome.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A node that takes longer to show that it is ready counts as not ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a report waits for the peers to answer a ping.
+pub const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) async fn respond(presence: &Presence, request: Request) -> Result<protocol::Response, Refusal> {
-    let outcome = match presence.admin_requests.try_acquire() {
-        Ok(_permit) => carry_out(presence, request).await,
-        Err(_) => Outcome::Failed("the node is answering too many such requests; try again".into()),
-    };
-    Ok(protocol::Response::Admin(Response { outcome: Some(outcome) }))
-}
-
-async fn carry_out(presence: &Presence, Request { cluster, member, action }: Request) -> Outcome {
-    let health = &presence.settings.health;
-    let refused = |why: &str| Outcome::Failed(why.to_owned());
-    if !health.is_tracked() {
-        return refused(
-            "it is not an application's node. For a server, use `quorate doctor` and `quorate member`",
-        );
-    }
-
-    match action {
-        None => refused("its release of quorate does not know this command"),
-        Some(Action::Status(())) => Outcome::Report(Box::new(report(presence).await)),
-        Some(_) if cluster != presence.state().cluster => refused("it belongs to another cluster now"),
-        Some(_) if member != presence.state().id => refused("another member answers at its address"),
-        Some(Action::Skip(place)) => skip(presence, &place).await.into(),
-        Some(action) => match health.node() {
-            Some(node) => {
-                info!(?action, "an operator has sent a request");
-                node.administer(action).await.into()
+impl Operations {
+    /// Returns what the action has produced.
+    pub(super) async fn carry_out(&self, action: Action) -> Result<String> {
+        let nothing = |()| String::new();
+        match action {
+            Action::Remove(id) => self.remove_member(NodeId(id)).await.map(nothing),
+            Action::AddLearner(address) => self.add_learner(&address).await.map(|id| id.to_string()),
+            Action::Promote(id) => self.promote(NodeId(id)).await.map(nothing),
+            Action::MoveLeader(to) => self.move_leader((to > 0).then_some(NodeId(to))).await,
+            Action::Snapshot(()) => match self.raft.snapshot().await {
+                Ok(_) => Ok(String::new()),
+                Err(error) => Err(Error::Unavailable(error.to_string())),
+            },
+            Action::Backup(is_unconfirmed) => {
+                let source = if is_unconfirmed { Source::Own } else { Source::Confirmed };
+                self.back_up_on_request(source).await.map(|file| file.display().to_string())
             }
-            None => {
-                let why = health.status().await.problem.unwrap_or_default();
-                refused(&format!("it does not run: {why}"))
+            Action::Resume(()) => {
+                let was_paused = self.members.read(|it| it.member_list().timeline().is_paused).await?;
+                self.resume().await.map(|()| was_paused.to_string())
             }
-        },
-    }
-}
-
-async fn report(presence: &Presence) -> Report {
-    let health = &presence.settings.health;
-    let details = async { health.node()?.details().await };
-    let (status, is_ready, details) =
-        tokio::join!(health.status(), timeout(READY_TIMEOUT, health.is_ready()), details);
-
-    let state = presence.state();
-    let problems = status.problems.into_iter().map(|problem| ReportedProblem {
-        kind: format!("{:?}", problem.kind),
-        what: problem.what,
-        advice: problem.advice,
-    });
-    // A response has a limited size, so it omits the client URLs.
-    let members = state.members.into_iter().map(|member| Record { client_urls: Vec::new(), ..member });
-
-    Report {
-        cluster: state.cluster,
-        id: state.id,
-        address: presence.settings.address(),
-        members: members.collect(),
-        library: env!("CARGO_PKG_VERSION").to_owned(),
-        release: health.release(),
-        role: format!("{:?}", status.role).to_lowercase(),
-        is_ready: is_ready == Ok(true),
-        lag: status.lag,
-        version: status.version,
-        problems: problems.collect(),
-        details,
-    }
-}
-
-/// Makes the next start skip a step. The node must be stuck at that step: any other could have been acknowledged.
-async fn skip(presence: &Presence, place: &str) -> Result<String> {
-    let health = &presence.settings.health;
-    let not_stuck = format!("it is not stuck at the step {place}");
-    let Ok(place) = place.parse() else { return Err(Error::Refused(not_stuck)) };
-    let Some(dir) = presence.environment.disk.path() else { return Err(Error::Refused(not_stuck)) };
-
-    if skip_file::read(&dir).contains(&place) {
-        return Ok(String::new());
-    }
-
-    if is_stuck_at(health, place).await {
-        skip_file::add(&dir, place).map_err(|error| Error::Refused(format!("{}: {error}", dir.display())))?;
-
-        if is_stuck_at(health, place).await {
-            warn!("an operator has asked to skip the step at index {place}");
-            return Ok(String::new());
+            other => match self.application() {
+                Some(application) => application.carry_out(other).await,
+                None => Err(Error::Refused(
+                    "this command is for an application. The server has no versions to switch, states to choose or \
+                     clock to reset"
+                        .into(),
+                )),
+            },
         }
-
-        // The step has ended between the two checks. The node removes the file when that happens, but the file may not
-        // have existed yet.
-        skip_file::remove(&dir);
     }
 
-    // A node that crashes at a step names it only in some of its starts, so the caller must ask again.
-    match timeout(READY_TIMEOUT, health.is_ready()).await {
-        Ok(true) => Err(Error::Refused(not_stuck)),
-        Ok(false) | Err(_) => Err(Error::Unknown(format!("{not_stuck}, but it is not ready either"))),
+    pub(crate) async fn remove_member(&self, id: NodeId) -> Result<()> {
+        match self.change(Kind::Remove, id.0, Vec::new()).await {
+            // A node may stop before it applies its own removal.
+            Err(_) if id == self.raft.id() && self.stop_reason() == Some(Stopped::Removed(id)) => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    pub(crate) async fn add_learner(&self, address: &str) -> Result<NodeId> {
+        let address = Address::parse(address).map_err(Error::Config)?;
+        self.change(Kind::AddLearner, 0, vec![address.url().to_owned()]).await
+    }
+
+    pub(crate) async fn promote(&self, id: NodeId) -> Result<()> {
+        self.change(Kind::Promote, id.0, Vec::new()).await.map(drop)
+    }
+
+    fn change(&self, kind: Kind, id: u64, urls: Vec<String>) -> BoxedFuture<'_, Result<NodeId>> {
+        Box::pin(async move {
+            let request = self.members.request(kind, id, urls);
+            Ok(timeout(CHANGE_TIMEOUT, request).await.unwrap_or(Err(UpdateError::Unknown))?)
+        })
+    }
+
+    async fn move_leader(&self, to: Option<NodeId>) -> Result<String> {
+        match self.raft.transfer_leadership(to).await {
+            Ok(leader) => Ok(leader.to_string()),
+            Err(error @ ControlError::Unknown { .. }) => Err(Error::Unknown(error.to_string())),
+            Err(error) => Err(Error::Unavailable(error.to_string())),
+        }
+    }
+
+    /// Never waits for the state machine or the disk, which may hang.
+    pub(super) async fn collect_details(&self) -> Option<Details> {
+        let reaches = self.raft.reachable_peers(PING_TIMEOUT).await;
+        let raft = self.raft.status().await.ok()?.raft;
+        let ids = |ids: &[NodeId]| ids.iter().map(|id| id.0).collect();
+
+        let standbys = self.views.borrow().as_ref().map(|view| view.list.standbys.clone());
+        let ledger = self.space.ledger();
+        let last_backup = self.backups.borrow().newest.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+
+        let mut details = Details {
+            term: raft.term.0,
+            leader: raft.leader.map(|id| id.0),
+            membership_index: raft.membership_index.0,
+            voters: ids(raft.membership.voters()),
+            outgoing: ids(raft.membership.outgoing()),
+            standbys: standbys.unwrap_or_default(),
+            reaches: ids(&reaches),
+            applied: raft.applied.0,
+            log_entries: raft.last.index.0.saturating_sub(raft.base.index.0),
+            state_bytes: ledger.as_ref().map(Ledger::state_bytes).filter(|bytes| *bytes > 0),
+            free_bytes: ledger.map(|ledger| ledger.free()),
+            last_backup: last_backup.map(|time| time.as_secs()),
+            build: None,
+            confirmed: None,
+        };
+        if let Some(application) = self.application() {
+            application.add_to_details(&mut details);
+        }
+        Some(details)
     }
 }
 
-async fn is_stuck_at(health: &Health, place: Place) -> bool {
-    let place = Some(place.to_string());
-    health.status().await.problems.iter().any(|problem| problem.step == place)
-}
-
-/// The caller's side.
-#[cfg(feature = "clap")]
-pub(crate) mod call {
-    use std::time::Duration;
-
-    use quorate_transport_quic::Credentials;
-
-    use crate::{
-        cluster::{address::Address, protocol, system},
-        env::admin::{Outcome, Request},
-    };
-
-    /// Sends one request from a port of its own. After an error, it may have been carried out.
-    pub(crate) async fn send(
-        credentials: &Credentials,
-        address: &Address,
-        request: Request,
-        limit: Duration,
-    ) -> Result<Outcome, String> {
-        let port = system::bind_towards(address, 0, credentials).map_err(|error| error.to_string())?;
-
-        let response = protocol::call(&port, address, protocol::Request::Admin(request), limit).await;
-        match response.map_err(|refusal| refusal.why) {
-            Ok(protocol::Response::Admin(response)) => {
-                response.outcome.ok_or_else(|| "its response is not one that this release knows".into())
-            }
-            Ok(_) => Err("unexpected response".into()),
-            Err(why) => Err(why),
+impl From<UpdateError> for Error {
+    fn from(error: UpdateError) -> Self {
+        match error {
+            UpdateError::Rejected(why) => why.into(),
+            UpdateError::Propose(error) => error.into(),
+            UpdateError::Unknown => Self::Unknown(error.to_string()),
         }
     }
 }

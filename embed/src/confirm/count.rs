@@ -36,7 +36,7 @@ pub(crate) struct Count {
     pub(crate) learners: Vec<u64>,
     #[prost(message, required, tag = "10")]
     pub(crate) verdicts: Verdicts,
-    /// The members that have reported a full disk (decision 58).
+    /// The members that have reported a full disk in [`legacy`](crate::legacy) entries.
     #[prost(uint64, repeated, tag = "11")]
     pub(crate) full_disks: Vec<u64>,
 }

@@ -10,7 +10,7 @@ pub(crate) struct Request {
     /// The member that is meant. One name can lead to several.
     #[prost(uint64, tag = "13")]
     pub(crate) member: u64,
-    #[prost(oneof = "Action", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    #[prost(oneof = "Action", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 14")]
     pub(crate) action: Option<Action>,
 }
 
@@ -42,6 +42,8 @@ pub(crate) enum Action {
     /// A [`Place`](super::replay_note::Place).
     #[prost(string, tag = "12")]
     Skip(String),
+    #[prost(message, tag = "14")]
+    Resume(()),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -122,6 +124,9 @@ pub(crate) struct ReportedProblem {
     pub(crate) what: String,
     #[prost(string, tag = "3")]
     pub(crate) advice: String,
+    /// The node could not start again.
+    #[prost(bool, tag = "4")]
+    pub(crate) prevents_restart: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -141,14 +146,14 @@ pub(crate) struct Details {
     #[prost(uint64, repeated, tag = "5")]
     pub(crate) standbys: Vec<u64>,
 
-    /// The checksum of its executable.
-    #[prost(fixed32, tag = "6")]
-    pub(crate) build: u32,
+    /// The checksum of an application's executable.
+    #[prost(fixed32, optional, tag = "6")]
+    pub(crate) build: Option<u32>,
     #[prost(uint64, tag = "7")]
     pub(crate) applied: u64,
     /// The last entry at which the members have confirmed their state.
-    #[prost(uint64, tag = "8")]
-    pub(crate) confirmed: u64,
+    #[prost(uint64, optional, tag = "8")]
+    pub(crate) confirmed: Option<u64>,
 
     #[prost(uint64, tag = "9")]
     pub(crate) log_entries: u64,
@@ -160,4 +165,7 @@ pub(crate) struct Details {
     /// The time of its newest scheduled backup, in seconds since the Unix epoch.
     #[prost(uint64, optional, tag = "12")]
     pub(crate) last_backup: Option<u64>,
+    /// The members that have just answered its ping.
+    #[prost(uint64, repeated, tag = "14")]
+    pub(crate) reaches: Vec<u64>,
 }

@@ -36,12 +36,14 @@ pub(crate) async fn save(
     source: Source,
     file: PathBuf,
     is_simulated: bool,
+    leave_room: impl FnOnce(&Path, Box<dyn Frozen>) -> Box<dyn Frozen>,
 ) -> Result<()> {
     let check = move || refuse_existing(&file).map(|()| file);
     let file = if is_simulated { check() } else { blocking(check).await }?;
 
     let (header, state) = freeze(raft, cluster, source).await?;
 
+    let state = leave_room(&file, state);
     let write = move || {
         let unpublished = write_verified(&file, &header, &*state)?;
         unpublished.publish_new(&file)
@@ -135,9 +137,9 @@ impl Verified {
 
             let is_directory_or_url = path.is_dir() || path.to_string_lossy().contains("://");
             let advice = if is_directory_or_url {
-                "Give a backup file. `quorate::history::History` writes one from an archive or a node's directory"
+                "Give a backup file. For an archive or a node's directory, see \"Restore\" in the manual"
             } else {
-                "Check the path, or use another backup. If this node was restored before, remove `restore`"
+                "Check the path, or use another backup. If this node was restored before, remove the setting `restore` (QUORATE_RESTORE)"
             };
             let fingerprint = fingerprint.map_err(|error| refusal(&path, &error, advice))?;
             Ok(Self { path, fingerprint, is_simulated })

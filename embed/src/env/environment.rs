@@ -7,7 +7,6 @@ use std::{
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -19,6 +18,7 @@ use redb::StorageBackend;
 
 pub use super::space::Space;
 use crate::members::PeerControl;
+pub use crate::members::control::Clock;
 
 /// Answers a peer's request.
 pub type Handler = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
@@ -88,6 +88,10 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn has_state(&self) -> bool {
         false
     }
+    /// Returns whether the directory holds a snapshot.
+    fn has_snapshot(&self) -> bool {
+        false
+    }
     /// Returns whether backups must be read on the caller's task, because a thread would make a run irreproducible.
     fn is_simulated(&self) -> bool {
         false
@@ -132,15 +136,4 @@ pub trait StateDir: Debug + Send + Sync + 'static {
 pub trait Random: Debug + Send + Sync + 'static {
     /// Returns a number that no other call on any node is likely to return.
     fn next(&self) -> u64;
-}
-
-/// A machine's time.
-pub trait Clock: Debug + Send + Sync + 'static {
-    /// Returns the wall-clock time since the Unix epoch, which may be wrong.
-    fn wall(&self) -> Duration;
-    /// Returns the host that runs the store of node `id`, in place of one with threads and the system's clock.
-    #[cfg(feature = "virtual-time")]
-    fn host(&self, _id: NodeId) -> Option<quorate_runtime_tokio::HostBuilder> {
-        None
-    }
 }

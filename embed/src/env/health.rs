@@ -1,12 +1,13 @@
 //! [`Health`]: a node's readiness and status, from before its start until after it has stopped.
 
 use std::{
+    collections::BTreeMap,
     fmt,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
 
-use quorate_core::NodeId;
+use quorate_core::{Index, NodeId};
 use quorate_runtime_tokio::BoxFuture;
 
 use super::admin::{Action, Details};
@@ -27,10 +28,12 @@ struct Shared {
     stage: Stage,
     /// `None` until Raft runs.
     node: Option<Weak<dyn Probe>>,
-    /// The `VERSION` of the application's release, or `None` unless a start is [tracked](Health::track).
+    /// The `VERSION` of the application's release, or `None` for another kind of state.
     release: Option<u32>,
     /// What a start that [pauses](Health::pause) has to report.
     crash: Option<Problem>,
+    /// What was [reported](Health::report), by source.
+    reported: BTreeMap<&'static str, Vec<Problem>>,
 }
 
 #[derive(Clone)]
@@ -118,15 +121,12 @@ impl Status {
 }
 
 fn problem_of(role: Role, why: &str) -> Problem {
-    if role == Role::Starting {
-        Problem::new(
-            ProblemKind::Starting,
-            why,
-            "If this lasts, see the node's log, and check that its peers run",
-        )
+    let advice = if role == Role::Starting {
+        "If this lasts, see the node's log, and check that its peers run"
     } else {
-        Problem::new(ProblemKind::Stopped, why, "Remove the cause, and start the node again")
-    }
+        "Remove the cause, and start the node again"
+    };
+    Problem::new(ProblemKind::NotRunning, why, advice)
 }
 
 /// A running node of any type.
@@ -134,6 +134,9 @@ pub(crate) trait Probe: Send + Sync {
     fn is_running(&self) -> bool;
     fn is_ready(self: Arc<Self>) -> BoxFuture<bool>;
     fn status(self: Arc<Self>) -> BoxFuture<Status>;
+    fn problems(self: Arc<Self>) -> BoxFuture<Vec<Problem>>;
+    /// Returns the commit index, if there is a leader and entries have long waited for their commit.
+    fn stuck_commit(&self) -> Option<Index>;
     fn is_stuck(&self) -> bool;
     fn details(self: Arc<Self>) -> BoxFuture<Option<Details>>;
     /// Carries out an operator's request, and returns what it has produced.
@@ -143,7 +146,13 @@ pub(crate) trait Probe: Send + Sync {
 impl Health {
     pub(crate) fn new() -> Self {
         let stage = Stage::Starting("it has not been started".into());
-        Self(Arc::new(Mutex::new(Shared { stage, node: None, release: None, crash: None })))
+        Self(Arc::new(Mutex::new(Shared {
+            stage,
+            node: None,
+            release: None,
+            crash: None,
+            reported: BTreeMap::new(),
+        })))
     }
 
     /// Returns whether the node has started and [is ready](crate::Node::is_ready).
@@ -183,10 +192,47 @@ impl Health {
             (Stage::Starting(why), None) => {
                 let mut status = Status::without_node(Role::Starting, why);
                 status.problems.extend(crash);
+                status.problems.extend(self.reported());
                 status
             }
             (Stage::Failed(why), _) => Status::without_node(Role::Stopped, why),
         }
+    }
+
+    /// Returns the [problems](Status::problems) of the node's status. Unlike that, it asks no other node.
+    pub async fn problems(&self) -> Vec<Problem> {
+        let Shared { stage, node, .. } = self.lock().clone();
+        let Some(node) = node.and_then(|node| node.upgrade()).filter(|node| node.is_running()) else {
+            return self.status().await.problems;
+        };
+
+        let mut problems = node.problems().await;
+        if let Stage::Starting(why) = stage {
+            problems.insert(0, problem_of(Role::Starting, &why));
+        }
+        problems
+    }
+
+    /// Adds what the program around the node has found to its status, in place of the last report of that `source`.
+    #[doc(hidden)]
+    pub fn report(&self, source: &'static str, problems: Vec<Problem>) {
+        self.lock().reported.insert(source, problems);
+    }
+
+    /// Returns the commit index, if there is a leader and entries have long waited for their commit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stuck_commit(&self) -> Option<Index> {
+        self.node()?.stuck_commit()
+    }
+
+    pub(crate) fn reported(&self) -> Vec<Problem> {
+        self.lock().reported.values().flatten().cloned().collect()
+    }
+
+    /// Records that the node serves.
+    pub(crate) fn started(&self) {
+        self.lock().stage = Stage::Started;
     }
 
     /// Records why the start has not returned.
@@ -209,11 +255,6 @@ impl Health {
         self.lock().release
     }
 
-    /// Returns `false` for a bare [`Member`](crate::cluster::Member), which reports nothing.
-    pub(crate) fn is_tracked(&self) -> bool {
-        self.release().is_some()
-    }
-
     pub(crate) fn attach(&self, node: Weak<dyn Probe>) {
         self.lock().node = Some(node);
     }
@@ -225,7 +266,11 @@ impl Health {
     }
 
     /// Runs a start, and records its outcome, also if it is cancelled.
-    pub(crate) async fn track<T>(&self, release: u32, start: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(crate) async fn track<T>(
+        &self,
+        release: Option<u32>,
+        start: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         struct RecordOnDrop<'a> {
             health: &'a Health,
             stage: Stage,
@@ -238,7 +283,11 @@ impl Health {
         }
 
         let stage = Stage::Starting("it is opening its data".into());
-        *self.lock() = Shared { stage, node: None, release: Some(release), crash: None };
+        {
+            let mut shared = self.lock();
+            let reported = std::mem::take(&mut shared.reported);
+            *shared = Shared { stage, node: None, release, crash: None, reported };
+        }
 
         let mut outcome =
             RecordOnDrop { health: self, stage: Stage::Failed("its start was cancelled".into()) };
@@ -253,6 +302,13 @@ impl Health {
 
     fn lock(&self) -> MutexGuard<'_, Shared> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A handle that reports that its node has not been started.
+impl Default for Health {
+    fn default() -> Self {
+        Self::new()
     }
 }
 

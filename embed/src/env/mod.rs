@@ -7,6 +7,7 @@
 //! | `random` | The real source of random numbers |
 //! | `state_dir` | The real directory of a state on disk, and the names of its files |
 //! | `backup_file`, `partial` | Write and read one backup, under a temporary name until it is complete |
+//! | `reload` | Loads a secret or certificates again when their files change |
 //! | `space` | The free space of a disk, and the reserve file |
 //! | `health`, `admin` | The handle for health checks, and the messages of operators |
 //! | `build`, `replay_note` | The identity of the executable, and the file that says where a replay has died |
@@ -20,6 +21,7 @@ mod health;
 mod machine;
 pub(crate) mod partial;
 mod random;
+mod reload;
 pub(crate) mod replay_note;
 pub(crate) mod skip_file;
 pub(crate) mod space;
@@ -32,6 +34,7 @@ pub(crate) use health::Probe;
 pub use health::{Health, Role, Status};
 pub(crate) use machine::MachineContext;
 pub(crate) use random::SystemRandom;
+pub use reload::{Reload, Reloader};
 
 /// A future that a function without type parameters has boxed. It is compiled once, in this crate, whereas an
 /// `async fn` is compiled again in each crate that awaits it.

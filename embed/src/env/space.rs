@@ -1,20 +1,17 @@
 //! The free space of a disk, and the file that keeps a little of it back (decision 58).
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-};
+use std::{fs, io, path::Path};
 
 use nix::sys::statvfs::statvfs;
-use tokio::task::spawn_blocking;
-
-use super::state_dir::STATE;
 
 /// Its space is given back when the disk is full, so that the node can still start and delete.
 const RESERVE_FILE: &str = "quorate.reserve";
 
 const MAX_RESERVE: u64 = 128 << 20;
 const MAX_RESERVE_FILE: u64 = 16 << 20;
+
+/// With less free space than this, any write may fail.
+const EXHAUSTED: u64 = 256 << 10;
 
 /// The size of a file system, in bytes. Not a stable interface.
 #[derive(Clone, Copy, Debug)]
@@ -42,53 +39,48 @@ impl Space {
         MAX_RESERVE.min(self.capacity / 4)
     }
 
+    /// Returns whether both may draw on the same pool. No id tells that of btrfs subvolumes or ZFS datasets, but they
+    /// have the same free space.
+    pub(crate) fn may_share_with(self, other: Self) -> bool {
+        self.free.abs_diff(other.free) < self.reserve() / 8
+    }
+
     /// Returns whether half of the reserve is gone too.
     pub(crate) fn is_critical(self) -> bool {
         self.free < self.reserve() / 2
     }
 }
 
-/// What a node knows about its disks.
-#[derive(Clone, Copy)]
-pub(crate) struct Measurement {
-    /// The disks of the log and of the state, which are usually the same.
-    pub(crate) log: Space,
-    pub(crate) state: Space,
-    pub(crate) largest_snapshot: u64,
-    /// How much of the next one has been written.
-    pub(crate) partial_snapshot: u64,
+/// How a state uses its disk, in bytes.
+#[derive(Clone, Copy, Default, Debug)]
+#[allow(unreachable_pub, reason = "`Engine` needs it, but does not export it")]
+pub struct Usage {
+    pub(crate) bytes: u64,
+    /// What it will take to store the changes so far.
+    pub(crate) needed: u64,
+    /// Free space within its files.
+    pub(crate) reusable: u64,
 }
 
-impl Measurement {
-    pub(crate) const fn of(space: Space) -> Self {
-        Self { log: space, state: space, largest_snapshot: 0, partial_snapshot: 0 }
-    }
-
-    /// Measures the data directory `dir`, and deletes or creates its reserve file as needed.
-    pub(crate) async fn of_directory(dir: PathBuf) -> Option<Self> {
-        let measure = move || {
-            let log = Space::of(&dir)?;
-            tend_reserve_file(&dir, log, true);
-
-            let state = Space::of(&dir.join(STATE)).unwrap_or(log);
-            let largest_snapshot = largest_file_size(&dir, &["snapshot"]);
-            let partial_snapshot = largest_file_size(&dir, &["taking", "receiving"]);
-            Some(Self { log, state, largest_snapshot, partial_snapshot })
-        };
-        spawn_blocking(measure).await.ok()?
+/// Deletes the reserve file in `dir` if a start may need its space.
+pub(crate) fn make_room_to_start(dir: &Path) {
+    if Space::of(dir).is_some_and(Space::is_critical) {
+        let _absent = fs::remove_file(dir.join(RESERVE_FILE));
     }
 }
 
-/// Deletes the reserve file in `dir` if its space is needed. Creates it again once there is plenty, if `may_create`.
-pub(crate) fn tend_reserve_file(dir: &Path, space: Space, may_create: bool) {
+/// Deletes the reserve file of a running node once nothing else is left. Creates it again once there is plenty.
+pub(crate) fn tend_reserve_file(dir: &Path, space: Space) {
     let path = dir.join(RESERVE_FILE);
-    if space.is_critical() {
+
+    // If it went earlier, a program that is filling the disk would take that space too.
+    if space.free < EXHAUSTED {
         let _absent = fs::remove_file(path);
         return;
     }
 
     let has_plenty = space.free > 2 * space.reserve();
-    if may_create && has_plenty && !path.exists() {
+    if has_plenty && !path.exists() {
         let bytes = MAX_RESERVE_FILE.min(space.reserve() / 4);
         let allocated = allocate(&path, bytes);
         if allocated.is_err() {
@@ -115,17 +107,17 @@ fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the size of the largest file in `dir` that has one of `extensions`, or 0 if there is none.
-fn largest_file_size(dir: &Path, extensions: &[&str]) -> u64 {
-    let Ok(entries) = fs::read_dir(dir) else { return 0 };
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    let mut largest = 0;
-    for entry in entries.flatten() {
-        let path = entry.path();
-        let is_wanted = extensions.iter().any(|extension| path.extension() == Some(extension.as_ref()));
-        if is_wanted && let Ok(metadata) = entry.metadata() {
-            largest = largest.max(metadata.len());
-        }
+    #[test]
+    fn a_running_node_keeps_its_reserve_file_until_the_disk_is_exhausted() {
+        let dir = tempfile::tempdir().unwrap();
+        let exists_at = |free| {
+            tend_reserve_file(dir.path(), Space { free, capacity: 64 << 20 });
+            dir.path().join(RESERVE_FILE).exists()
+        };
+        assert_eq!([40 << 20, 1 << 20, 0, 20 << 20].map(exists_at), [true, true, false, false]);
     }
-    largest
 }

@@ -34,6 +34,12 @@ pub(crate) const UNFINISHED: &str = "quorate.unfinished";
 /// The one file that tables have.
 pub(crate) const TABLES: &str = "tables";
 
+/// Returns where the data directory `dir` may keep a damaged state: beside the state, or within its volume.
+pub(crate) fn kept_paths(dir: &Path) -> [PathBuf; 2] {
+    let state = dir.join(STATE);
+    [state.with_extension("damaged"), state.join(format!("{KEPT}damaged"))]
+}
+
 /// What a node keeps in the subdirectory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Contents {
@@ -90,6 +96,19 @@ pub(crate) fn copy_state(from: &Path, to: &Path, contents: Contents) -> io::Resu
         copy(&source.join(&name), &target.join(&name))?;
     }
     Ok(())
+}
+
+/// Deletes the files of the state in the data directory `dir`, if it has one.
+pub(crate) fn remove_state(dir: &Path, contents: Contents) -> io::Result<()> {
+    let state = dir.join(STATE);
+    if !state.try_exists()? {
+        return Ok(());
+    }
+
+    for path in list(dir, contents)?.into_iter().map(|name| state.join(name)) {
+        if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }?;
+    }
+    sync(&state)
 }
 
 fn copy(from: &Path, to: &Path) -> io::Result<()> {

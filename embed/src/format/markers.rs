@@ -22,7 +22,7 @@ pub(crate) const STATE_HASH: u8 = 0xfb;
 pub(crate) const ENVELOPE: u8 = 0xfa;
 
 /// In a snapshot, precedes the clock, the timers and the idempotency keys.
-pub(crate) const TIMELINE: u8 = 0xf9;
+pub(crate) const TIMING: u8 = 0xf9;
 
 /// Starts the text that takes the place of the reply to a command that had no effect.
 pub(crate) const REFUSAL: u8 = 0xf8;

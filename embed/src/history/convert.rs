@@ -64,8 +64,8 @@ impl<S: Service> Replay<S> {
         })?;
         replica.succeed(&self.replica, self.at.last);
 
-        let timeline = self.replica.machine().executor.timeline.clone();
-        let adopted = replica.machine_mut().adopt(timeline, reply_for_tables::<T>);
+        let timing = self.replica.machine().executor.timing.clone();
+        let adopted = replica.machine_mut().adopt(timing, reply_for_tables::<T>);
         adopted.map_err(|error| {
             Error::Replay(format!("the release with tables cannot take this state over: {error}"))
         })?;

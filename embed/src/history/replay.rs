@@ -367,10 +367,10 @@ impl<S: Replicate> Replay<S> {
 
     /// Returns what the service's clock shows now, or would show in the `next` entry.
     fn service_time(&self, next: Option<&Entry>) -> Option<SystemTime> {
-        let timeline = &S::PrivateAdapter::parts(self.replica.machine())?.executor.timeline;
+        let timing = &S::PrivateAdapter::parts(self.replica.machine())?.executor.timing;
         let time = match next.filter(|entry| entry.kind == EntryKind::Command) {
-            Some(entry) => timeline.time_in(entry.id, self.replica.envelope_of(entry)?),
-            None => timeline.now(),
+            Some(entry) => timing.time_in(entry.id, self.replica.envelope_of(entry)?),
+            None => timing.now(),
         };
 
         let has_time = S::PrivateAdapter::KIND.uses_context() && !time.is_zero();

@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, mem};
 use quorate_core::{Index, Membership, NodeId};
 
 use super::{
-    Change, Kind, MemberList, MembershipError, Outcome, RaftMembers, Receipt, Record, Request, Update,
+    Change, Kind, MemberList, MembershipError, Outcome, RaftMembers, Receipt, Record, Request, SpaceReport,
+    Timeline, Update, wire::FullDisk,
 };
 
 /// The protocol of a list that has never been raised. It is stored as 0.
@@ -30,6 +31,8 @@ impl MemberList {
             joining: Vec::new(),
             standbys: Vec::new(),
             absent: Vec::new(),
+            full_disks: Vec::new(),
+            timeline: None,
         }
     }
 
@@ -47,9 +50,36 @@ impl MemberList {
         }
     }
 
+    /// Returns the cluster's timeline.
+    #[must_use]
+    pub const fn timeline(&self) -> Timeline {
+        match self.timeline {
+            Some(timeline) => timeline,
+            None => Timeline::first(self.cluster),
+        }
+    }
+
+    /// Ends the [pause](Timeline::is_paused) of the timeline.
+    pub const fn resume(&mut self) {
+        if let Some(timeline) = &mut self.timeline {
+            timeline.is_paused = false;
+        }
+    }
+
     /// Returns the members that have published their records.
     pub fn started(&self) -> impl Iterator<Item = &Record> {
         self.members.iter().filter(|member| member.protocol > 0)
+    }
+
+    /// Returns the voters with a full disk. While there is one, the cluster refuses commands that add data.
+    pub fn full_voters(&self) -> impl Iterator<Item = u64> {
+        self.full_disks.iter().filter(|full| full.is_voter).map(|full| full.id)
+    }
+
+    /// Returns whether member `id` has reported a full disk. It gets no vote then.
+    #[must_use]
+    pub fn has_full_disk(&self, id: u64) -> bool {
+        self.full_disks.iter().any(|full| full.id == id)
     }
 
     /// Updates the list to match the Raft membership that was committed at `index`.
@@ -90,6 +120,8 @@ impl MemberList {
             }
             Some(Change::PublishOnBehalf(record)) => self.publish_on_behalf(record)?,
             Some(Change::Move(record)) => self.relocate(record)?,
+            Some(Change::Space(report)) => self.note_space(*report)?,
+            Some(Change::Resume(_)) => self.resume(),
             Some(Change::Request(request)) => return self.request(request),
             Some(Change::Reject(outcome)) => {
                 let is_pending =
@@ -118,6 +150,8 @@ impl MemberList {
             joining,
             standbys,
             absent,
+            full_disks,
+            timeline: _,
         } = self;
 
         let valid_member = |member: &Record| {
@@ -145,8 +179,15 @@ impl MemberList {
             && outcomes.iter().all(valid_outcome);
         let are_marks_valid =
             joining.iter().chain(standbys).all(is_member) && absent.iter().all(|id| standbys.contains(id));
+        let are_disks_valid =
+            full_disks.iter().all(|full| is_member(&full.id)) && full_disks.is_sorted_by(|a, b| a.id < b.id);
 
-        is_protocol_valid && are_members_valid && is_pending_valid && are_outcomes_valid && are_marks_valid
+        is_protocol_valid
+            && are_members_valid
+            && is_pending_valid
+            && are_outcomes_valid
+            && are_marks_valid
+            && are_disks_valid
     }
 
     /// Makes the list match `raft`, unless it already reflects a later membership.
@@ -181,6 +222,10 @@ impl MemberList {
         self.joining.retain(|id| raft.learners.contains(id));
         self.standbys.retain(|id| raft.learners.contains(id) || raft.voters.contains(id));
         self.absent.retain(|id| self.standbys.contains(id));
+        self.full_disks.retain_mut(|full| {
+            full.is_voter = raft.voters.contains(&full.id);
+            full.is_voter || raft.learners.contains(&full.id)
+        });
         self.raise_to_common();
     }
 
@@ -198,9 +243,11 @@ impl MemberList {
     fn initialize(&mut self, update: &Update, raft: &RaftMembers) -> Result<(), MembershipError> {
         if self.cluster != update.cluster {
             if self.cluster != 0 {
+                let timeline = update.beginning.map(|it| self.timeline().fork(self.cluster, raft.index, it));
+
                 // Discard the other cluster's members. Keep the protocol, since the state may already use it.
-                *self =
-                    Self { requests: self.requests, raised_protocol: self.raised_protocol, ..Self::new() };
+                let Self { requests, raised_protocol, .. } = *self;
+                *self = Self { requests, raised_protocol, timeline, ..Self::new() };
             }
             self.cluster = update.cluster;
         }
@@ -235,6 +282,23 @@ impl MemberList {
             let Record { peer_urls, client_urls, .. } = normalize(record.clone());
             known.peer_urls = peer_urls;
             known.client_urls = client_urls;
+        }
+        Ok(())
+    }
+
+    fn note_space(&mut self, report: SpaceReport) -> Result<(), MembershipError> {
+        let SpaceReport { id, is_full, is_voter, membership_index } = report;
+        self.member_mut(id)?;
+
+        // A member that has died since its demotion would otherwise count as a full voter for good.
+        if membership_index < self.index {
+            return Err(MembershipError::Busy);
+        }
+
+        self.full_disks.retain(|full| full.id != id);
+        if is_full {
+            self.full_disks.push(FullDisk { id, is_voter });
+            self.full_disks.sort_unstable_by_key(|full| full.id);
         }
         Ok(())
     }
@@ -399,6 +463,8 @@ mod tests {
             joining: Vec::new(),
             standbys: Vec::new(),
             absent: Vec::new(),
+            full_disks: Vec::new(),
+            timeline: None,
             requests: 4,
             pending: Some(Request { number: 4, kind: Kind::Remove.into(), id: 3, peer_urls: vec![] }),
             outcomes: [2, 3].map(|number| Outcome { number, ..Outcome::default() }).into(),
@@ -424,7 +490,7 @@ mod tests {
     }
 
     fn update(protocol: u32, change: Change) -> Update {
-        Update { cluster: 7, term: 0, change: Some(change), protocol }
+        Update { cluster: 7, term: 0, change: Some(change), protocol, beginning: None }
     }
 
     fn publish(id: u64, protocol: u32) -> Change {
@@ -452,6 +518,23 @@ mod tests {
             list.apply(&update(5, publish(id, protocol))).unwrap();
             assert_eq!(list.protocol(), expected, "node {id} with {protocol}");
         }
+    }
+
+    #[test]
+    fn a_full_disk_counts_only_while_its_member_votes() {
+        let report = |membership_index| {
+            update(5, Change::Space(SpaceReport { id: 3, is_full: true, is_voter: true, membership_index }))
+        };
+        let mut list = MemberList { raised_protocol: 5, ..valid() };
+        list.apply(&report(9)).unwrap();
+        assert_eq!(Vec::from_iter(list.full_voters()), [3]);
+
+        list.adopt(&RaftMembers { index: 10, voters: vec![1], learners: vec![3], next_id: 5 });
+        assert_eq!(list.apply(&report(9)), Err(MembershipError::Busy));
+        assert!(list.has_full_disk(3) && list.full_voters().next().is_none());
+
+        list.adopt(&RaftMembers { index: 11, voters: vec![1], learners: vec![], next_id: 5 });
+        assert!(!list.has_full_disk(3) && list.is_valid());
     }
 
     #[test]

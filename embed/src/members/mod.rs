@@ -12,6 +12,7 @@
 pub(crate) mod control;
 mod error;
 mod list;
+mod timeline;
 mod wire;
 
 use bytes::Bytes;
@@ -23,7 +24,10 @@ pub use control::{
 };
 pub use error::MembershipError;
 pub use list::host_ports;
-pub use wire::{Change, Kind, MemberList, Outcome, RaftMembers, Receipt, Record, Request, Update};
+pub use timeline::{Beginning, MARGIN, Timeline};
+pub use wire::{
+    Change, Kind, MemberList, Outcome, RaftMembers, Receipt, Record, Request, SpaceReport, Update,
+};
 
 /// A state machine that contains a [`MemberList`].
 ///
@@ -48,15 +52,6 @@ pub trait Registry: StateMachine<Command = Bytes> {
     /// The reason why the node cannot apply this state, which ends its attempt to join.
     fn check_joiner(&self, _record: &Record) -> Result<(), String> {
         Ok(())
-    }
-
-    /// Returns whether clients may have changed the state since `cluster` was formed or restored. A single node for
-    /// which this is `false` sets its data aside and joins if it meets another cluster. The default is `true`.
-    ///
-    /// It must be `true` once the machine has applied a client's write, or restored a snapshot whose list belongs to
-    /// `cluster`.
-    fn has_accepted_writes(&self, _cluster: u64) -> bool {
-        true
     }
 
     /// Returns whether the learner `id` has shown that its state is right, so that it may be promoted.

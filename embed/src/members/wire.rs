@@ -2,6 +2,8 @@
 //!
 //! Later releases may add fields, so build these types with `..Default::default()`.
 
+use super::{Beginning, Timeline};
+
 /// The members of a cluster, with the pending membership request.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct MemberList {
@@ -37,6 +39,38 @@ pub struct MemberList {
     /// The standbys that do not answer. An upgrade does not wait for them.
     #[prost(uint64, repeated, tag = "11")]
     pub(crate) absent: Vec<u64>,
+    /// The members that have reported a full disk, sorted by id (decision 58).
+    #[prost(message, repeated, tag = "12")]
+    pub(crate) full_disks: Vec<FullDisk>,
+    /// The cluster's [timeline](MemberList::timeline), unless that is the first of its lineage.
+    #[prost(message, optional, tag = "13")]
+    pub(crate) timeline: Option<Timeline>,
+}
+
+/// A member whose disk is full, apart from its reserve.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct FullDisk {
+    #[prost(uint64, tag = "1")]
+    pub(crate) id: u64,
+    #[prost(bool, tag = "2")]
+    pub(crate) is_voter: bool,
+}
+
+/// What a member says about its own disk.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct SpaceReport {
+    /// The member.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Whether its disk is full, apart from its reserve.
+    #[prost(bool, tag = "2")]
+    pub is_full: bool,
+    /// Whether it votes, which the list does not know.
+    #[prost(bool, tag = "3")]
+    pub is_voter: bool,
+    /// The log index of the Raft membership that says so. The report is rejected if the list reflects a later one.
+    #[prost(uint64, tag = "4")]
+    pub membership_index: u64,
 }
 
 /// What is known about one member.
@@ -72,11 +106,14 @@ pub struct Update {
     #[prost(uint64, tag = "2")]
     pub term: u64,
     /// The change, or `None` if this release does not know it.
-    #[prost(oneof = "Change", tags = "3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "Change", tags = "3, 4, 5, 6, 7, 8, 9, 11, 13")]
     pub change: Option<Change>,
     /// The [oldest protocol](super::Registry::OLDEST_PROTOCOL) of the proposer's release.
     #[prost(uint32, tag = "10")]
     pub protocol: u32,
+    /// With this, an update that takes the list over from another cluster begins a timeline.
+    #[prost(message, optional, tag = "12")]
+    pub beginning: Option<Beginning>,
 }
 
 /// The kinds of [`Update`].
@@ -104,6 +141,12 @@ pub enum Change {
     /// Like `Publish`, but only once per id. This keeps an empty store from taking an id that has been in use.
     #[prost(message, tag = "9")]
     Claim(Record),
+    /// Says that a member's disk has become full, or has room again.
+    #[prost(message, tag = "11")]
+    Space(SpaceReport),
+    /// Ends the [pause](Timeline::is_paused) of the timeline.
+    #[prost(bool, tag = "13")]
+    Resume(bool),
 }
 
 /// A committed Raft membership.

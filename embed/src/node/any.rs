@@ -1,7 +1,7 @@
 //! [`AnyNode`]: a running node, without the application's types.
 
 use std::{
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex},
 };
 
@@ -9,33 +9,30 @@ use bytes::Bytes;
 use quorate_core::{Index, NodeId, Term};
 use quorate_runtime_tokio::{self as runtime, StopReason};
 use tokio::{
-    sync::watch,
     task::JoinSet,
     time::{Instant, timeout, timeout_at},
 };
 
 use super::{
-    backup::{Progress, Schedule},
+    backup::NodeHost,
     confirmation::dispute,
     envelope_writer::EnvelopeWriter,
     guard::Guard,
     shared::{CheckPolicy, NodeShared},
-    space::Meter,
     submit::{Limits, Submitter},
     tasks::{EARLY_TASKS, TASKS, Task},
+    trial::Trials,
 };
 use crate::{
-    archive::{Archive, Uploader},
-    cluster::AnyMember,
+    cluster::{self, Running},
     confirm::Step,
     env::{
-        BoxedFuture, Health,
+        BoxedFuture,
         backup_file::{self, Source},
         skip_file,
     },
     error::{Error, Result, Stopped},
     replica::DowncastReplica,
-    settings::Trust,
     state::{Flag, Kind},
 };
 
@@ -54,82 +51,60 @@ pub(crate) struct Options {
     pub(crate) limits: Limits,
     /// The hash of the state with which this node was started.
     pub(crate) initial_hash: Option<u64>,
-    pub(crate) backups: Option<Schedule>,
-    pub(crate) archive: Option<Archive>,
-    /// The data directory, unless the store is simulated.
-    pub(crate) dir: Option<PathBuf>,
-    pub(crate) meter: Meter,
-    pub(crate) trust: Option<Trust>,
-    pub(crate) health: Health,
+    pub(crate) operations: cluster::Options,
 }
 
 /// Implements the calls of a [`Node`](super::Node). Dropping it stops the node.
 pub(crate) struct AnyNode {
-    pub(super) member: AnyMember,
+    pub(super) running: Running,
     pub(super) shared: Arc<NodeShared>,
     tasks: JoinSet<()>,
 }
 
 impl AnyNode {
-    /// Waits until `member` may serve, and shuts it down if it stops first.
+    /// Waits until the member may serve, and shuts it down if it stops first.
     pub(crate) fn start(
-        member: AnyMember,
+        running: Running,
         replica: DowncastReplica,
         guard: Arc<Guard>,
         options: &Options,
     ) -> BoxedFuture<'_, Result<Self, Stopped>> {
+        let member = &running.member;
         let monitor = guard.monitor.clone();
         let raft = member.raft().clone();
         let envelopes = EnvelopeWriter::new(member.survey(), monitor.clone(), options.kind);
-        let (report, backups) = watch::channel(Progress::default());
-        let new_uploader = |archive| {
-            Uploader::new(archive, &raft, member.client.cluster, options.dir.clone(), member.survey())
-        };
-        let uploader = options.archive.as_ref().map(new_uploader);
 
         let shared = Arc::new(NodeShared {
             submitter: Submitter::new(raft.clone(), options.kind.is_typed(), options.limits, envelopes),
             raft,
             replica,
-            members: member.client.clone(),
-            views: member.views.clone(),
+            operations: running.operations.clone(),
             monitor,
             survey: member.survey(),
-            member_problems: member.problems.clone(),
             policy: options.policy,
             kind: options.kind,
             release: options.release,
             cluster: member.client.cluster,
             dir: member.dir(),
-            backup_dir: options.backups.as_ref().map(|schedule| schedule.dir.clone()),
-            meter: options.meter.clone(),
-            measured: Mutex::default(),
-            requested_backup: Arc::default(),
-            trust: options.trust.clone(),
+            trials: Trials::default(),
             guard,
             has_run_before: member.has_run_before(),
             has_started: Flag::default(),
             offer: Mutex::default(),
             switching: tokio::sync::Mutex::default(),
-            stopped: member.stop_reason(),
-            backups,
-            uploader,
             is_stalled: Flag::default(),
             is_stuck: Flag::default(),
-            is_stopping: Flag::default(),
         });
-
         shared.guard.attach(&shared);
-        options.health.attach(Arc::<NodeShared>::downgrade(&shared));
 
-        let mut node = Self { member, shared, tasks: JoinSet::new() };
+        let mut node = Self { running, shared, tasks: JoinSet::new() };
         Box::pin(async move {
-            node.shared.remove_partial_backups().await;
-            node.shared.reserve_space().await;
+            node.running.begin(Some(Arc::<NodeShared>::downgrade(&node.shared))).await;
+            node.running.prepare_archive(NodeHost::new(node.shared.clone()));
             node.spawn(EARLY_TASKS);
 
             if let Err(stopped) = node.until_ready(options).await {
-                node.member.shutdown().await;
+                node.running.member.shutdown().await;
                 return Err(node.shared.monitor.fault().cloned().unwrap_or(stopped));
             }
 
@@ -140,14 +115,12 @@ impl AnyNode {
 
             // The confirmation checks every later replay.
             if node.shared.monitor.standing().confirmed() > 0 {
-                node.member.forget_recorded_hash().await;
+                node.running.member.forget_recorded_hash().await;
             }
 
             node.shared.has_started.set(true);
             node.spawn(TASKS);
-            if let Some(schedule) = options.backups.clone() {
-                node.spawn_backups(schedule, report);
-            }
+            node.running.begin_backups();
             Ok(node)
         })
     }
@@ -160,26 +133,15 @@ impl AnyNode {
     }
 
     async fn until_ready(&self, options: &Options) -> Result<(), Stopped> {
-        options.health.waiting("it has yet to catch up with a quorum of its cluster");
-        self.member.until_ready().await?;
+        options.operations.health.waiting("it has yet to catch up with a quorum of its cluster");
+        self.running.member.until_ready().await?;
 
-        options.health.waiting("it has yet to agree with a quorum on its version and state");
+        options.operations.health.waiting("it has yet to agree with a quorum on its version and state");
         tokio::select! {
             biased;
-            stopped = self.member.stopped() => Err(stopped),
-            () = self.shared.prepare(&self.member.client, options.initial_hash) => Ok(()),
+            stopped = self.running.member.stopped() => Err(stopped),
+            () = self.shared.prepare(&self.running.member.client, options.initial_hash) => Ok(()),
         }
-    }
-
-    fn spawn_backups(&mut self, schedule: Schedule, report: watch::Sender<Progress>) {
-        let shared = self.shared.clone();
-        self.tasks.spawn(async move {
-            let run = || {
-                Box::pin(schedule.clone().run(&shared.raft, shared.cluster, report.clone()))
-                    as BoxedFuture<'_, ()>
-            };
-            shared.supervise("writes backups", &run).await;
-        });
     }
 
     /// Applies an encoded command, and returns its reply. With a `fence`, only an entry of that term applies it.
@@ -270,13 +232,17 @@ impl AnyNode {
         })
     }
 
+    pub(super) fn resume(&self) -> BoxedFuture<'_, Result<()>> {
+        Box::pin(self.explained(self.shared.operations.resume()))
+    }
+
     pub(super) fn reset_clock(&self) -> BoxedFuture<'_, Result<()>> {
         Box::pin(self.explained(self.shared.reset_clock()))
     }
 
     pub(super) fn backup(&self, file: PathBuf, source: Source) -> BoxedFuture<'_, Result<()>> {
         Box::pin(self.explained(async move {
-            let NodeShared { raft, cluster, monitor, dir, .. } = &*self.shared;
+            let NodeShared { raft, cluster, monitor, dir, operations, .. } = &*self.shared;
             let is_simulated = dir.is_none();
             let mut deadline = None;
 
@@ -285,7 +251,10 @@ impl AnyNode {
                 self.wait_for_verdict(&mut deadline).await?;
 
                 let last_failure = monitor.failures.last_index();
-                let saved = backup_file::save(raft, *cluster, source, file.clone(), is_simulated).await;
+                let leave_room =
+                    |file: &Path, state| operations.space.leave_room(&file.with_file_name("."), state);
+                let saved =
+                    backup_file::save(raft, *cluster, source, file.clone(), is_simulated, leave_room).await;
 
                 // Retry only if another step has failed in the meantime.
                 if saved.is_ok() || monitor.failures.last_index() == last_failure {
@@ -317,19 +286,15 @@ impl AnyNode {
     }
 
     pub(super) async fn stopped(&self) -> Stopped {
-        let stopped = self.member.stopped().await;
+        let stopped = self.running.member.stopped().await;
         self.shared.monitor.fault().cloned().unwrap_or(stopped)
     }
 
     pub(super) fn shutdown(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
-            self.shared.is_stopping.set(true);
+            self.running.begin_stopping();
             self.shared.unless_stalled(self.prepare_shutdown()).await;
-
-            if let Some(uploader) = &self.shared.uploader {
-                uploader.flush().await;
-            }
-            self.member.shutdown().await;
+            self.running.shutdown().await;
         })
     }
 

@@ -7,8 +7,8 @@ use quorate_core::Term;
 use tokio::time::sleep;
 
 use crate::{
-    cluster::{Survey, WallClock},
     format::{envelope::Envelope, markers::KEYED},
+    formation::{Survey, WallClock},
     state::{Kind, Monitor},
 };
 

@@ -27,7 +27,7 @@ impl NodeShared {
         loop {
             // A start that has not returned counts as one problem.
             let is_starting = !self.has_started.get();
-            let count = self.problems().await.len() + usize::from(is_starting);
+            let count = self.operations.list_problems().await.len() + usize::from(is_starting);
             problems.0.set(count as f64);
 
             version.set(self.monitor.version());

@@ -8,11 +8,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{Frozen, Index, NodeId};
+use quorate_core::{Index, NodeId};
 use quorate_runtime_tokio::{BoxFuture, SnapshotGuard};
 
 use super::{
-    backup::LeavingRoom,
     confirmation::{TICKS_PER_COMPARISON, Unconfirmed},
     large_state::{self, LARGE_STATE_BYTES},
     shared::{CheckPolicy, NodeShared},
@@ -98,20 +97,6 @@ impl SnapshotGuard for Guard {
     fn obsolete_through(&self) -> Index {
         let obsolete = self.monitor.standing().count.obsolete;
         Index(obsolete.max(self.obsolete.load(Relaxed)))
-    }
-
-    fn max_held_bytes(&self) -> Option<u64> {
-        // Enough for a peer that restarts. It would otherwise need a snapshot, for which there is no room.
-        const HELD_ON_FULL_DISK: u64 = 4 << 20;
-        self.monitor.is_space_low.get().then_some(HELD_ON_FULL_DISK)
-    }
-
-    fn leave_room(&self, state: Box<dyn Frozen>) -> Box<dyn Frozen> {
-        let Some(meter) = self.node().map(|node| node.meter.clone()) else { return state };
-
-        // A snapshot may use most of the reserve, because it lets the log go.
-        let has_room = move || meter.log_space().is_none_or(|space| space.free >= space.reserve() / 4);
-        Box::new(LeavingRoom::new(state, has_room))
     }
 
     fn turn_length(&self, bytes: u64) -> Option<Duration> {

@@ -29,6 +29,8 @@ impl<S: Typed> Node<S> {
     /// up to 60 election timeouts. Both are logged, and shown in the [status](crate::Status::problems). If it returns `Ok`,
     /// it runs again in this node's next leadership.
     ///
+    /// After a restore or a recovery, no task runs before [`Node::resume`].
+    ///
     /// ```
     /// # #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
     /// # struct Counter(u64);
@@ -80,6 +82,12 @@ impl<S: Typed> Node<S> {
 
         let shared = self.shared();
         let mut backoff = Backoff::new(shared.policy.tick);
+
+        // A test copy must not repeat the effects of its original.
+        while shared.operations.is_paused() {
+            sleep(shared.policy.tick / 10).await;
+        }
+
         loop {
             let has_settled = shared.has_settled(term).await;
             if !has_settled {

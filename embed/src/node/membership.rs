@@ -1,20 +1,12 @@
 //! Lists and changes the members of a node's cluster.
 
-use std::time::Duration;
-
 use quorate_core::NodeId;
-use tokio::time::timeout;
 
-use super::{AnyNode, shared::NodeShared};
+use super::AnyNode;
 use crate::{
-    cluster::address::Address,
-    env::BoxedFuture,
-    error::{Error, Result, Stopped},
-    members::{Kind, control::UpdateError},
+    error::{Result, Stopped},
+    formation::address::Address,
 };
-
-/// How long a membership call waits before it reports an unknown outcome.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// One entry of [`Node::members`](crate::Node::members).
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -38,7 +30,7 @@ pub struct MemberInfo {
 
 impl AnyNode {
     pub(super) async fn members(&self) -> Result<Vec<MemberInfo>> {
-        let client = &self.member.client;
+        let client = &self.running.member.client;
         let read = async {
             let list = client.read(|registry| registry.member_list().clone()).await?;
             let status = client.node.status().await.map_err(Stopped::Runtime)?;
@@ -66,45 +58,14 @@ impl AnyNode {
     }
 
     pub(super) async fn remove_member(&self, id: NodeId) -> Result<()> {
-        self.explained(self.shared.remove_member(id)).await
+        self.explained(self.shared.operations.remove_member(id)).await
     }
 
     pub(super) async fn add_learner(&self, address: &str) -> Result<NodeId> {
-        self.explained(self.shared.add_learner(address)).await
+        self.explained(self.shared.operations.add_learner(address)).await
     }
 
     pub(super) async fn promote(&self, id: NodeId) -> Result<()> {
-        self.explained(self.shared.promote(id)).await
-    }
-}
-
-impl NodeShared {
-    pub(super) async fn remove_member(&self, id: NodeId) -> Result<()> {
-        match self.change(Kind::Remove, id.0, Vec::new()).await {
-            // A node may stop before it applies its own removal.
-            Err(_) if id == self.raft.id() && self.stop_reason() == Some(Stopped::Removed(id)) => Ok(()),
-            result => result.map(drop),
-        }
-    }
-
-    pub(super) async fn add_learner(&self, address: &str) -> Result<NodeId> {
-        let address = Address::parse(address).map_err(Error::Config)?;
-        self.change(Kind::AddLearner, 0, vec![address.url().to_owned()]).await
-    }
-
-    pub(super) async fn promote(&self, id: NodeId) -> Result<()> {
-        self.change(Kind::Promote, id.0, Vec::new()).await.map(drop)
-    }
-
-    fn change(&self, kind: Kind, id: u64, urls: Vec<String>) -> BoxedFuture<'_, Result<NodeId>> {
-        Box::pin(async move {
-            let request = self.members.request(kind, id, urls);
-            match timeout(CHANGE_TIMEOUT, request).await.unwrap_or(Err(UpdateError::Unknown)) {
-                Ok(id) => Ok(id),
-                Err(UpdateError::Rejected(why)) => Err(why.into()),
-                Err(UpdateError::Propose(error)) => Err(error.into()),
-                Err(unknown @ UpdateError::Unknown) => Err(Error::Unknown(unknown.to_string())),
-            }
-        })
+        self.explained(self.shared.operations.promote(id)).await
     }
 }

@@ -13,12 +13,13 @@
 //! | `repair`, `holds` | Replace a state that is not the confirmed one; choose one in a dispute |
 //! | `verdicts` | Vote on the steps that have failed, and have a half-changed state rebuilt |
 //! | `tasks`, `stalls` | List the supervised tasks; notice a state machine that is stuck |
-//! | `space`, `upkeep` | Watch the disk's free space; check the release against the tables, and scrub them |
+//! | `upkeep` | Checks the release against the tables, and scrubs them |
+//! | `trial` | Finds out whether a command frees space, while a disk is full |
 //! | `ticks`, `skew` | Drive the replicated clock; report and correct its error |
 //! | `once`, `waiting` | Propose with an idempotency key; wait for a condition |
 //! | `leader`, `delivery` | Run a task on the leader; deliver an outbox from there |
-//! | `status`, `admin`, `backup` | Health checks, the operator's requests, and backups |
-//! | `process`, `gauges` | Wait for signals and reload the credentials; set the metrics of an application |
+//! | `status`, `admin`, `backup` | What an application adds to its member's health, administration and backups |
+//! | `process`, `gauges` | Wait for signals; set the metrics of an application |
 
 mod admin;
 mod any;
@@ -38,13 +39,13 @@ mod process;
 mod repair;
 mod shared;
 mod skew;
-mod space;
 mod stalls;
 mod startup;
 mod status;
 mod submit;
 mod tasks;
 mod ticks;
+mod trial;
 mod upkeep;
 mod verdicts;
 mod versions;
@@ -59,16 +60,17 @@ use quorate_runtime_tokio::Consistency;
 use quorate_transport_quic::Credentials;
 use tokio::time::Instant;
 
-#[cfg(doc)]
-use crate::env::Health;
 use crate::{
     confirm::Step,
+    env::BoxedFuture,
     env::{Probe as _, Status, backup_file::Source},
-    error::{Error, Result, Stopped},
+    error::{Result, Stopped},
     format::codec,
     replica::Replica,
     state::{Adapter as _, Events, Reading, Replicate, events::Topic},
 };
+#[cfg(doc)]
+use crate::{env::Health, error::Error};
 use shared::NodeShared;
 
 pub(crate) use any::{AnyNode, Options};
@@ -77,7 +79,6 @@ pub(crate) use guard::Guard;
 pub use membership::MemberInfo;
 pub(crate) use once::KeyLimits;
 pub(crate) use shared::CheckPolicy;
-pub(crate) use space::Meter;
 pub(crate) use submit::{Limits, entry_overhead};
 
 /// A running member of a cluster. Every call works on every node, leader or not.
@@ -153,8 +154,9 @@ impl<S: Replicate> Node<S> {
     /// After [`Error::Unknown`], the command may or may not be applied. After [`Error::Reply`] it was applied.
     /// After any other error it was not.
     pub async fn propose(&self, command: S::Command) -> Result<S::Reply> {
-        if self.lacks_space_for(&command) {
-            return Err(Error::NoSpace);
+        if self.may_lack_space_for(&command) {
+            let trial = self.admit_on_full_disk(&command);
+            trial.await?;
         }
         self.propose_regardless_of_space(command).await
     }
@@ -166,7 +168,15 @@ impl<S: Replicate> Node<S> {
         self.decode(reply, deadline).await
     }
 
-    fn lacks_space_for(&self, command: &S::Command) -> bool {
+    /// Refuses a command that would not make the state smaller.
+    fn admit_on_full_disk(&self, command: &S::Command) -> BoxedFuture<'_, Result<()>> {
+        let shared = self.shared();
+        let is_runnable = S::PrivateAdapter::required_version(command) <= shared.monitor.version();
+        let encoded = S::PrivateAdapter::encode_for_trial(command).filter(|_| is_runnable);
+        shared.admit_on_full_disk(S::PrivateAdapter::variant_of(command), encoded)
+    }
+
+    fn may_lack_space_for(&self, command: &S::Command) -> bool {
         self.shared().monitor.is_out_of_space.get() && !S::PrivateAdapter::frees_space(command)
     }
 
@@ -266,7 +276,7 @@ impl<S: Replicate> Node<S> {
     /// state is neither wrong nor [disputed](crate::App#determinism). For a check that also works during the
     /// start, see [`Health`].
     pub async fn is_ready(&self) -> bool {
-        self.shared().clone().is_ready().await
+        self.shared().operations.clone().is_ready().await
     }
 
     /// Returns this node's role, leader, lag, version and divergence. Needs no quorum, and answers even if `apply`
@@ -286,7 +296,7 @@ impl<S: Replicate> Node<S> {
     /// # }
     /// ```
     pub async fn status(&self) -> Status {
-        self.shared().clone().status().await
+        self.shared().operations.clone().status().await
     }
 
     /// Sets the service's [time](crate::service::Context::now) to that of the nodes' clocks, **even if it then goes
@@ -299,6 +309,16 @@ impl<S: Replicate> Node<S> {
     /// [`Node::propose`]. It is safe to repeat the call.
     pub async fn reset_clock(&self) -> Result<()> {
         self.any().reset_clock().await
+    }
+
+    /// Lets a cluster that was [restored](crate::Builder::restore) or [recovered](crate::backup::Recovery) run its
+    /// [deliveries](Node::deliver) and [leader tasks](Node::while_leader). They wait for this, so that a test copy sends
+    /// nothing. `quorate cluster resume` does the same. In any other cluster it has no effect.
+    ///
+    /// # Errors
+    /// As [`Node::propose`]. It is safe to repeat the call.
+    pub async fn resume(&self) -> Result<()> {
+        self.any().resume().await
     }
 
     /// Writes a backup to `file`, with every command that any node acknowledged before this call, and all pending
@@ -422,7 +442,7 @@ impl<S: Replicate> Node<S> {
     /// # Errors
     /// If a secret is invalid. The previous ones then stay in effect.
     pub fn set_secret(&self, secrets: &str) -> Result<()> {
-        self.any().member.set_secret(secrets)
+        self.any().running.member.set_secret(secrets)
     }
 
     /// Replaces the certificates while the node runs.
@@ -430,7 +450,7 @@ impl<S: Replicate> Node<S> {
     /// # Errors
     /// If they are unusable. The previous ones then stay in effect.
     pub fn set_credentials(&self, credentials: &Credentials) -> Result<()> {
-        self.any().member.set_credentials(credentials)
+        self.any().running.member.set_credentials(credentials)
     }
 
     /// **Advanced.** Returns the underlying Raft node, for snapshots and leadership transfer. Do not let a clone of it
@@ -589,6 +609,6 @@ impl<S: Replicate> Clone for Node<S> {
 
 impl<S: Replicate> fmt::Debug for Node<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Node").field(&self.any().member).finish()
+        f.debug_tuple("Node").field(&self.any().running.member).finish()
     }
 }

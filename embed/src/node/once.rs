@@ -120,13 +120,16 @@ impl<S: Typed> Node<S> {
 
         // A command that cannot be hashed cannot be encoded either, which has the better error.
         let header = limits.keys.header(key.as_ref(), hash::of(&command).unwrap_or_default())?;
-        let lacks_space = self.lacks_space_for(&command);
+        let trial = self.may_lack_space_for(&command).then(|| self.admit_on_full_disk(&command));
         let (command, required_version) = self.encode(command)?;
 
-        let result = if lacks_space {
-            Err(Error::NoSpace)
-        } else {
-            self.any().propose(header.seal(&command), required_version, self.fence, deadline).await
+        let admitted = match trial {
+            Some(trial) => trial.await,
+            None => Ok(()),
+        };
+        let result = match admitted {
+            Ok(()) => self.any().propose(header.seal(&command), required_version, self.fence, deadline).await,
+            Err(error) => Err(error),
         };
         let reply = match result {
             // The first command may have been applied before the disk was full.

@@ -316,7 +316,7 @@ impl NodeShared {
                 sources.join(", ")
             );
             let advice = "Check the disk. If all members are damaged, restore a backup";
-            return Problem::new(ProblemKind::Damaged, what, advice);
+            return Problem::new(ProblemKind::Diverged, what, advice);
         }
 
         let what = format!(

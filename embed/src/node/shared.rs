@@ -9,22 +9,16 @@ use std::{
 
 use quorate_core::{RoleKind, Term};
 use quorate_runtime_tokio::{self as runtime, AnyMachine, ReadError};
-use tokio::{
-    sync::{oneshot, watch},
-    time::sleep,
-};
+use tokio::{sync::oneshot, time::sleep};
 use tracing::error;
 
-use super::{backup, guard::Guard, space::Meter, submit::Submitter, versions::Offer};
+use super::{guard::Guard, submit::Submitter, trial::Trials, versions::Offer};
 use crate::{
-    archive::Uploader,
-    cluster::Survey,
-    env::space::Measurement,
+    cluster::Operations,
     error::Stopped,
-    members::control::{Client, view::Views},
-    problem::{ProblemKind, Problems},
+    formation::Survey,
+    problem::ProblemKind,
     replica::{AnyReplica, DowncastReplica},
-    settings::Trust,
     state::{Flag, Kind, Monitor},
 };
 
@@ -35,14 +29,10 @@ pub(super) const POLL: Duration = Duration::from_millis(10);
 pub(super) struct NodeShared {
     pub(super) raft: runtime::Node<AnyMachine>,
     pub(super) replica: DowncastReplica,
-    /// Changes the members, and has a recent sample of them.
-    pub(super) members: Client,
-    pub(super) views: Views,
+    pub(super) operations: Arc<Operations>,
     pub(super) submitter: Submitter,
     pub(super) monitor: Arc<Monitor>,
     pub(super) survey: Survey,
-    /// What has gone wrong in the tasks of its cluster member.
-    pub(super) member_problems: Arc<Problems>,
     pub(super) policy: CheckPolicy,
     pub(super) kind: Kind,
     /// The version of the application's release.
@@ -50,14 +40,7 @@ pub(super) struct NodeShared {
     pub(super) cluster: u64,
     /// The node's directory, unless it is simulated.
     pub(super) dir: Option<PathBuf>,
-    /// See [`Builder::backups`](crate::Builder::backups).
-    pub(super) backup_dir: Option<PathBuf>,
-    pub(super) meter: Meter,
-    pub(super) measured: Mutex<Option<Measurement>>,
-    /// Held while this node writes a backup that an operator has asked for.
-    pub(super) requested_backup: Arc<tokio::sync::Mutex<()>>,
-    /// The files that the credentials come from, if any.
-    pub(super) trust: Option<Trust>,
+    pub(super) trials: Trials,
     pub(super) guard: Arc<Guard>,
     /// Whether the node's directory was in use before this start.
     pub(super) has_run_before: bool,
@@ -66,15 +49,10 @@ pub(super) struct NodeShared {
     pub(super) offer: Mutex<Offer>,
     /// Held while this node switches the version.
     pub(super) switching: tokio::sync::Mutex<()>,
-    pub(super) stopped: watch::Receiver<Option<Stopped>>,
-    pub(super) backups: watch::Receiver<backup::Progress>,
-    pub(super) uploader: Option<Uploader>,
     /// The state machine has finished nothing for a while.
     pub(super) is_stalled: Flag,
     /// That has lasted so long that a restart is the better choice.
     pub(super) is_stuck: Flag,
-    /// A shutdown has begun, so nobody may count on this node any more.
-    pub(super) is_stopping: Flag,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -104,7 +82,7 @@ impl NodeShared {
 
         self.monitor.has_caught_up.set(true);
         self.monitor.failures.stop_noting();
-        self.monitor.problems.clear("replay", ProblemKind::Crashed);
+        self.monitor.problems.clear("replay", ProblemKind::Stalled);
 
         // This wakes the tasks that wait for the flag.
         self.monitor.update_standing(|_| {});
@@ -134,7 +112,7 @@ impl NodeShared {
 
     /// Returns why the node has stopped, if it has.
     pub(super) fn stop_reason(&self) -> Option<Stopped> {
-        self.monitor.fault().cloned().or_else(|| self.stopped.borrow().clone())
+        self.operations.stop_reason()
     }
 
     /// Performs a linearizable read of the replica.

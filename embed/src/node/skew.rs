@@ -6,8 +6,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::shared::NodeShared;
 use crate::{
-    cluster::CLOCK_TOLERANCE,
     error::{Error, Result},
+    formation::CLOCK_TOLERANCE,
     problem::{Problem, ProblemKind},
     replica::Control,
 };

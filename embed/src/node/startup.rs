@@ -6,7 +6,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::shared::{NodeShared, POLL};
-use crate::{cluster::REMINDER, error::Stopped, members::control::Client};
+use crate::{error::Stopped, formation::REMINDER, members::control::Client};
 
 impl NodeShared {
     /// Returns once the node, which has caught up, may serve. Never returns if the node stops first.

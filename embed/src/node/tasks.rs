@@ -25,17 +25,8 @@ pub(super) const EARLY_TASKS: &[Task] = &[
     ("gives verdicts", |node| once_caught_up(node, node.lead_verdicts())),
     ("watches failed steps", |node| once_caught_up(node, node.watch_failures())),
     ("notes overdue verdicts", |node| Box::pin(node.note_overdue_failures())),
-    ("watches the disk", |node| Box::pin(node.watch_space())),
-    ("reloads the credentials", |node| {
-        Box::pin(async {
-            if let Some(trust) = &node.trust {
-                node.follow_credentials(trust).await;
-            }
-        })
-    }),
     // A simulated node has no directory, and no metrics.
     ("sets gauges", |node| run_if(node.dir.is_some(), node.publish_gauges())),
-    ("reports a full disk", |node| run_if(node.kind.is_typed(), once_caught_up(node, node.report_space()))),
 ];
 
 /// These run from the end of the start.
@@ -49,8 +40,6 @@ pub(super) const TASKS: &[Task] = &[
         run_if(envelopes.uses_context, envelopes.keep_surveying(node.policy.tick))
     }),
     ("forgets failed steps", |node| Box::pin(node.forget_the_past())),
-    ("keeps the archive", |node| Box::pin(node.keep_archive())),
-    ("shrinks the log", |node| Box::pin(node.shrink_log())),
     ("scrubs the tables", |node| Box::pin(node.keep_up_tables())),
     ("repairs what the scrubbing finds", |node| Box::pin(node.repair_idle_damage())),
 ];

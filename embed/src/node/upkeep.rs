@@ -57,7 +57,7 @@ impl NodeShared {
                 continue;
             }
 
-            let is_space_low = self.monitor.is_space_low.get();
+            let is_space_low = self.operations.space.is_full();
             match self.read_regardless(move |replica| replica.upkeep(is_space_low)).await {
                 Some(Some(step)) => step.await,
                 Some(None) => return,

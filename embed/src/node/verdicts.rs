@@ -86,7 +86,7 @@ impl NodeShared {
                 None => changed.await,
             }
 
-            self.monitor.problems.clear("verdict", ProblemKind::Undecided);
+            self.monitor.problems.clear("verdict", ProblemKind::Stalled);
 
             let total = failed(&self.monitor.standing()).max(counted);
             self.raft.count_failed_steps(total - counted);
@@ -106,12 +106,12 @@ impl NodeShared {
             );
             let advice = "Start one voter with the build that was leading then, or with a corrected one. To have the \
                 nodes drop the step even so,";
-            Problem::new(ProblemKind::Undecided, what, advice).skippable(format_args!("{index}.{position}"))
+            Problem::new(ProblemKind::Stalled, what, advice).skippable(format_args!("{index}.{position}"))
         } else {
             let what = format!(
                 "a step at index {index} has failed here, and most voters have not said whether it did there"
             );
-            Problem::new(ProblemKind::Undecided, what, "Check that they run, and that they have caught up")
+            Problem::new(ProblemKind::Stalled, what, "Check that they run, and that they have caught up")
         };
 
         // No other member is going to run that build.

@@ -12,10 +12,12 @@ use super::{
     shared::{NodeShared, POLL},
 };
 use crate::{
-    cluster::JOIN_TIMEOUT,
+    cluster::backup::Series,
     confirm::{Hold, Standing},
+    env::backup_file::Source,
     error::{Error, Result, Stopped},
     format::names::Variant,
+    formation::JOIN_TIMEOUT,
     problem::{Problem, ProblemKind},
     replica::{Control, Due, InitialPiece},
 };
@@ -29,6 +31,9 @@ const PIECE_OVERHEAD: usize = 32;
 /// The ticks between two looks for members that hold up a switch. One that is silent at both is reported.
 const SILENCE_TICKS: u32 = 10;
 
+/// A backup that has failed is tried again after this many times its duration, because it writes as much again.
+const RETRY_FACTOR: u32 = 20;
+
 /// What to do about a failed rehearsal.
 const CORRECT_IT: &str = "Correct the release, or roll it back. If the data is the cause, correct that, and then restart \
     this node or run `quorate cluster switch-version`";
@@ -40,6 +45,8 @@ pub(super) struct Offer {
     version: Option<u32>,
     /// Why it does not offer its release's, or why its last attempt to switch has failed.
     pub(super) problem: Option<Problem>,
+    /// The backup before the switch has failed, and is not tried again before then.
+    retry_at: Option<Instant>,
 }
 
 /// Who wants a switch.
@@ -305,7 +312,9 @@ impl NodeShared {
         let problem = Problem::new(ProblemKind::Migration, what, advice);
 
         error!(node = %self.raft.id(), "{problem}");
-        self.update_offer(|offer| *offer = Offer { version: Some(version), problem: Some(problem) });
+        self.update_offer(|offer| {
+            *offer = Offer { version: Some(version), problem: Some(problem), retry_at: None }
+        });
     }
 
     /// Tells the cluster what this release offers and can decode.
@@ -359,7 +368,10 @@ impl NodeShared {
         if self.monitor.version() >= version || self.monitor.standing().is_in_doubt() {
             return Err(busy());
         }
-        self.back_up_unless_impossible(version).await?;
+        let backups = self.back_up_unless_impossible(version).await?;
+
+        // The switch compacts the log, and the uploader has no copy of the entries from before this start.
+        self.operations.flush_archive().await;
 
         // Hold the cluster, so that the rehearsal runs on the very state that the switch will change (decision 52).
         let node = self.raft.id().0;
@@ -373,28 +385,49 @@ impl NodeShared {
 
         let rehearsed = self.rehearse_held(&hold, version).await;
         let switch_to = if rehearsed.is_ok() { version } else { 0 };
+
+        // Writing it now would pause the cluster for that long.
+        let held = match backups.filter(|_| rehearsed.is_ok()) {
+            Some(series) => Some((series, self.operations.freeze(Source::Confirmed).await)),
+            None => None,
+        };
         self.end_hold(&hold, switch_to).await;
 
+        if let Some((series, state)) = held.filter(|_| self.monitor.version() >= version) {
+            self.keep_switched_state(series, version, state).await;
+        }
         rehearsed?;
         Err(busy())
     }
 
-    async fn back_up_unless_impossible(&self, version: u32) -> Result<()> {
-        let Err(error) = self.back_up_before_switch(version).await else { return Ok(()) };
+    async fn back_up_unless_impossible(&self, version: u32) -> Result<Option<Series>> {
+        let began = Instant::now();
+        if let Offer { retry_at: Some(retry_at), problem: Some(problem), .. } = self.current_offer()
+            && began < retry_at
+        {
+            return Err(Error::Backup(problem.what));
+        }
+        let error = match self.back_up_before_switch(version).await {
+            Ok(series) => return Ok(series),
+            Err(error) => error,
+        };
 
         // The migration may be what corrects a state that cannot be written.
         let is_unwritable = self.read_slowly(|replica| replica.export().is_err()).await;
         if is_unwritable == Some(true) {
             warn!(node = %self.raft.id(), %error, "switching to version {version} without a backup");
-            return Ok(());
+            return Ok(None);
         }
 
-        // Each further attempt would write as much again.
         if matches!(error, Error::Backup(_)) {
-            let advice = "Make room, or set `Builder::backups` to a directory that has some. Then restart this node, or \
-                run `quorate cluster switch-version`";
-            self.withdraw_offer(&format!("it needs a backup first ({error})"), advice);
-            self.announce().await;
+            let what =
+                format!("the switch to version {version} waits, because it needs a backup first ({error})");
+            let advice =
+                "Make room, or set `Builder::backups` to a directory that has some. The leader then switches";
+            let problem = Problem::new(ProblemKind::Migration, what, advice);
+
+            let retry_at = Instant::now() + began.elapsed() * RETRY_FACTOR;
+            self.update_offer(|offer| (offer.problem, offer.retry_at) = (Some(problem), Some(retry_at)));
         }
         Err(error)
     }

@@ -54,13 +54,13 @@ impl Problems {
     /// Records whether the state could be serialized for `source`. After an `error`, it cannot be `done`.
     pub(crate) fn judge_serialization(&self, source: &'static str, done: &str, error: Option<&impl Display>) {
         let Some(error) = error else {
-            self.clear(source, ProblemKind::Unwritable);
+            self.clear(source, ProblemKind::Application);
             return;
         };
 
         let what = format!("the state cannot be {done}: {}", printable(error));
         let advice = "Correct that value with a command, or its type with a new release";
-        let problem = Problem::new(ProblemKind::Unwritable, what, advice);
+        let problem = Problem::new(ProblemKind::Application, what, advice);
 
         let is_known = self.lock().contains_key(&Key { kind: problem.kind, source });
         if !is_known {

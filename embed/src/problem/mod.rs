@@ -30,62 +30,80 @@ pub struct Problem {
     pub advice: String,
     /// The step that an operator may skip because of it.
     pub(crate) step: Option<String>,
+    /// Whether the node could not start again, so that it is not safe to stop.
+    pub(crate) prevents_restart: bool,
 }
 
-/// What a [`Problem`] concerns.
+/// What an operator must do about a [`Problem`]. An application and the server have the same kinds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[non_exhaustive]
 pub enum ProblemKind {
-    /// The node's start has not returned.
-    Starting,
-    /// The node has stopped, or its start has failed.
-    Stopped,
-    /// The node's previous run ended while it applied an entry.
-    Crashed,
-    /// `QUORATE_SKIP` is set, which is [needed for one start](crate::App#panics).
-    Skipping,
-    /// A command, a timer or a read has been running for several election timeouts.
+    /// The node's start has not returned, or the node has stopped. Remove the cause that it names.
+    NotRunning,
+    /// The node does not get past a step or a write: it hangs, has crashed there, or waits for the other members to
+    /// decide on the step. Restart the node, or [skip](crate::App#panics) the step.
     Stalled,
-    /// A step has failed on this node, and the members have not agreed on its outcome for an election timeout.
-    Undecided,
-    /// A command or a timer has [failed](crate::App#panics) on this node within the last ten minutes.
-    FailedStep,
-    /// A timer could not schedule a command within the last ten minutes.
-    DroppedTimer,
-    /// The node's state is not the [confirmed](crate::App#determinism) one.
+    /// The application has a bug: a command or a timer has [failed](crate::App#panics) within the last ten minutes, or the
+    /// state cannot be serialized. Deploy a fix.
+    Application,
+    /// The node's state is not the [confirmed](crate::App#determinism) one, or its files are damaged. Check its machine.
     Diverged,
-    /// The tables are damaged, or were repaired within the last ten minutes.
-    Damaged,
-    /// This node's disk is nearly full, or the cluster [refuses growth](crate::Error::NoSpace) because a voter's is.
+    /// A disk is nearly full, or a limit is nearly reached: a quota, or the number of
+    /// [idempotency keys](crate::Builder::remember_keys). Delete data, or provide more room.
     Space,
-    /// No majority agrees on a state.
+    /// No majority agrees on a state. Choose one.
     Disputed,
-    /// The state cannot be hashed or serialized, so it is not compared, or there are no snapshots and backups.
-    Unwritable,
-    /// The switch to this release's [version](crate::App#upgrades) has failed, or waits for a member that is silent.
+    /// The switch to this release's [version](crate::App#upgrades) has failed or waits. Remove the cause, or roll back.
     Migration,
-    /// A [leader's task](crate::Node::while_leader), or one of the node's own, has failed within the last ten minutes.
+    /// The delivery of an [outbox](crate::outbox), a [leader's task](crate::Node::while_leader) or one of the node's own
+    /// has failed within the last ten minutes, and is retried. Repair what it depends on.
     Task,
-    /// An item of an [outbox](crate::outbox) could not be delivered or removed within the last ten minutes.
-    Delivery,
-    /// Within the last ten minutes, the cluster has had four fifths of the [keys](crate::Builder::remember_keys) that it
-    /// may remember.
-    Keys,
-    /// The time is not confirmed, or a clock is wrong.
+    /// The time is not confirmed, or a clock is wrong. Correct the clocks.
     Clock,
-    /// A [scheduled backup](crate::Builder::backups) has failed or is overdue.
+    /// A [scheduled backup](crate::Builder::backups) or the [archive](crate::archive) has failed or is late. Check its
+    /// storage.
     Backup,
-    /// The [archive](crate::archive) cannot be written or is behind, or has lost entries within the last ten minutes.
-    Archive,
-    /// The files of the secret or the certificates have [changed](crate::Builder::from_env), and cannot be used.
+    /// The files of a secret or of certificates cannot be used, or a certificate is about to expire. Replace them.
     Credentials,
-    /// The node has no leader, or it leads and a voter does not answer.
+    /// The node has no leader or cannot reach a voter, or nothing is committed. Start the voters, or repair the network.
     Quorum,
+    /// The cluster was restored or recovered and has yet to be [resumed](crate::Node::resume), or a peer belongs to
+    /// another cluster. Finish that procedure.
+    Timeline,
+}
+
+impl ProblemKind {
+    /// Every kind.
+    #[doc(hidden)]
+    pub const ALL: [Self; 13] = [
+        Self::NotRunning,
+        Self::Stalled,
+        Self::Application,
+        Self::Diverged,
+        Self::Space,
+        Self::Disputed,
+        Self::Migration,
+        Self::Task,
+        Self::Clock,
+        Self::Backup,
+        Self::Credentials,
+        Self::Quorum,
+        Self::Timeline,
+    ];
 }
 
 impl Problem {
-    pub(crate) fn new(kind: ProblemKind, what: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { kind, what: what.into(), advice: advice.into(), step: None }
+    /// Creates a problem. Neither text ends with a period.
+    #[doc(hidden)]
+    pub fn new(kind: ProblemKind, what: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self { kind, what: what.into(), advice: advice.into(), step: None, prevents_restart: false }
+    }
+
+    /// Marks a problem with which the node could not start again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn preventing_restart(self) -> Self {
+        Self { prevents_restart: true, ..self }
     }
 
     /// Lets the operator skip `step`, and ends the advice with how.

@@ -16,10 +16,6 @@ const MAX_POSTPONED: u8 = 4;
 /// What a restart would otherwise learn from the log.
 #[derive(prost::Message)]
 struct History {
-    #[prost(bool, tag = "1")]
-    has_writes: bool,
-    #[prost(fixed64, optional, tag = "2")]
-    restored_from: Option<u64>,
     /// This replica's hashes at the open comparisons. Only `comparison` and `hash` are used.
     #[prost(message, repeated, tag = "3")]
     own: Vec<Report>,
@@ -63,8 +59,7 @@ impl<M: StateMachine> Replica<M> {
         let own = self.monitor.standing().own.clone().into_iter();
         let own = own.map(|(comparison, hash)| Report { comparison, hash, ..Report::default() }).collect();
         let departed_at = self.monitor.standing().departure.map(|departure| departure.index);
-        let history =
-            History { has_writes: self.has_writes, restored_from: self.restored_from, own, departed_at };
+        let history = History { own, departed_at };
 
         let mut data = Vec::new();
         self.head().write(&mut data)?;
@@ -89,8 +84,6 @@ impl<M: StateMachine> Replica<M> {
         let mut data = &data[..];
         self.read_head(&mut data)?;
         let history: History = message::read(&mut data, "its history")?;
-        self.has_writes = history.has_writes;
-        self.restored_from = history.restored_from;
 
         let mut standing = self.monitor.standing();
         standing.own = history.own.iter().map(|own| (own.comparison, own.hash)).collect();

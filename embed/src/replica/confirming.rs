@@ -6,7 +6,7 @@ use quorate_core::{Index, LogId, Run, StateMachine};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::{Control, Keep, Replica, SpaceReport, control::Recorded};
+use super::{Control, Keep, Replica, control::Recorded};
 use crate::{
     confirm::{Cause, Count, Hold, Report},
     format::{hash::StateHash, markers::CONTROL},
@@ -90,13 +90,6 @@ impl<M: StateMachine> Replica<M> {
         let has_confirmed = self.count.report(report);
         if has_confirmed {
             self.follow_confirmation();
-        }
-    }
-
-    pub(super) fn count_space(&mut self, SpaceReport { node, is_full }: SpaceReport) {
-        self.count.full_disks.retain(|other| *other != node);
-        if is_full {
-            self.count.full_disks.push(node);
         }
     }
 

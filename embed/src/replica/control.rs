@@ -57,17 +57,12 @@ pub(crate) enum Control {
     Verdict(Verdict),
     #[prost(message, tag = "15")]
     Replies(Replies),
+    /// Only in a [`legacy`] log.
     #[prost(message, tag = "16")]
-    Space(SpaceReport),
-}
-
-/// Says whether a member's disk is full, apart from its reserve.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(crate) struct SpaceReport {
-    #[prost(uint64, tag = "1")]
-    pub(crate) node: u64,
-    #[prost(bool, tag = "2")]
-    pub(crate) is_full: bool,
+    Space(legacy::SpaceReport),
+    /// Follows tables that a recovery has copied without their indexes.
+    #[prost(message, tag = "17")]
+    RebuildIndexes(()),
 }
 
 /// Makes a member's state the confirmed one, once it has written a snapshot and reported.
@@ -107,7 +102,7 @@ pub(crate) struct InitialPiece {
 
 #[derive(prost::Message)]
 struct Frame {
-    #[prost(oneof = "Control", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16")]
+    #[prost(oneof = "Control", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17")]
     control: Option<Control>,
 }
 
@@ -207,10 +202,13 @@ impl<M: StateMachine> Replica<M> {
             Some(Control::Vote(vote)) => self.count.vote(vote),
             Some(Control::Verdict(verdict)) => self.apply_verdict(entry.id, &verdict),
             Some(Control::Replies(replies)) => self.set_replier(entry.id, replies),
-            Some(Control::Space(report)) => self.count_space(report),
+            Some(Control::Space(report)) => report.apply(&mut self.count.full_disks),
             Some(Control::Recovered(former)) => {
                 info!(%index, former = %ClusterId(former), "the cluster was recovered from a single node");
-                self.has_writes = true;
+            }
+            Some(Control::RebuildIndexes(())) => {
+                let rebuilt = self.adapter.rebuild_indexes(self.sessions.machine_mut());
+                self.error = rebuilt.err().map(|error| format!("cannot build the indexes: {error}"));
             }
             Some(Control::ResetClock(())) if !legacy::ignores_clock_reset(&self.members) => {
                 self.reset_clock(entry.id, envelope);

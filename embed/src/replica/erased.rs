@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{LogId, NodeId, StateMachine};
+use quorate_core::{Entry, EntryKind, LogId, NodeId, StateError, StateMachine};
 use quorate_runtime_tokio::{AnyMachine, BoxFuture};
 
 use super::{Announcement, Due, PROTOCOL, Replica};
@@ -16,7 +16,7 @@ use crate::{
     format::{CodecError, envelope::Envelope},
     problem::catch,
     state::{
-        Adapter, Kind, Replicate, Switch, Verdict,
+        Adapter, Kind, Replicate, Switch, Trial, Verdict,
         disk::{Check, Settings},
     },
 };
@@ -41,6 +41,9 @@ pub(crate) trait AnyReplica {
     fn is_forming(&self) -> bool;
     fn check_release(&self, check: Check, envelope: Option<Envelope>) -> Option<BoxFuture<Verdict>>;
     fn upkeep(&self, is_space_low: bool) -> Option<BoxFuture<()>>;
+
+    /// Begins to try an encoded command on a copy of the state, as if it were the next entry.
+    fn begin_trial(&self, command: Bytes) -> Option<Trial>;
     /// Returns the members that have published the same versions as this node's release has.
     fn members_on_this_release(&self) -> Vec<NodeId>;
 }
@@ -125,6 +128,16 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
     fn upkeep(&self, is_space_low: bool) -> Option<BoxFuture<()>> {
         self.adapter.upkeep(self.machine(), is_space_low)
     }
+
+    fn begin_trial(&self, command: Bytes) -> Option<Trial> {
+        let last = self.last.filter(|_| !self.is_withdrawn())?;
+        let entry = Entry {
+            id: LogId::new(last.term, last.index.next()),
+            kind: EntryKind::Command,
+            payload: command,
+        };
+        catch(|| self.adapter.begin_trial(self.machine(), entry)).ok()?
+    }
 }
 
 /// What a [`Replica`] uses of an [`Adapter`]. It knows the state machine `M`, but not the state in it.
@@ -135,11 +148,13 @@ pub(super) trait AnyAdapter<M>: Debug + Send + Sync + UnwindSafe + RefUnwindSafe
     fn rehearse(&self, machine: &M, switch: Switch, twice: bool) -> Result<(), String>;
     fn check_timers(&self, machine: &M) -> Result<(), String>;
     fn reset_clock(&self, machine: &mut M, entry: LogId, envelope: Envelope);
+    fn rebuild_indexes(&self, machine: &mut M) -> Result<(), StateError>;
     fn report_gap(&self, machine: &M);
     fn release_events(&self, machine: &M, undecided: Option<Step>);
     fn configure(&self, machine: &mut M, settings: Settings);
     fn check_release(&self, machine: &M, check: Check, switch: Option<Switch>) -> Option<BoxFuture<Verdict>>;
     fn upkeep(&self, machine: &M, is_space_low: bool) -> Option<BoxFuture<()>>;
+    fn begin_trial(&self, machine: &M, entry: Entry) -> Option<Trial>;
     fn export(&self, machine: &M) -> Result<Bytes, CodecError>;
     fn has_arbitrary_hash(&self, machine: &M) -> bool;
 }
@@ -167,6 +182,10 @@ impl<S: Replicate> AnyAdapter<S::Machine> for PhantomData<fn(S)> {
 
     fn check_timers(&self, machine: &S::Machine) -> Result<(), String> {
         S::PrivateAdapter::check_timers(machine)
+    }
+
+    fn rebuild_indexes(&self, machine: &mut S::Machine) -> Result<(), StateError> {
+        S::PrivateAdapter::rebuild_indexes(machine)
     }
 
     fn reset_clock(&self, machine: &mut S::Machine, entry: LogId, envelope: Envelope) {
@@ -200,6 +219,10 @@ impl<S: Replicate> AnyAdapter<S::Machine> for PhantomData<fn(S)> {
 
     fn upkeep(&self, machine: &S::Machine, is_space_low: bool) -> Option<BoxFuture<()>> {
         S::PrivateAdapter::upkeep(machine, is_space_low)
+    }
+
+    fn begin_trial(&self, machine: &S::Machine, entry: Entry) -> Option<Trial> {
+        S::PrivateAdapter::begin_trial(machine, entry)
     }
 
     fn export(&self, machine: &S::Machine) -> Result<Bytes, CodecError> {

@@ -27,21 +27,20 @@ use crate::{
     confirm::{Count, Failure, Standing, Step},
     error::{Error, Stopped},
     format::{
-        envelope::Envelope,
         markers::{CONTROL, MEMBERS},
         names::Names,
     },
     legacy::{self, RecordedHash},
     members::{Change, MemberList, MembershipError, RaftMembers, Receipt, Record, Registry, Update},
     problem::catch,
-    state::{Adapter as _, Kind as StateKind, Monitor, Replicate, disk::Settings},
+    state::{Adapter as _, Floor, Kind as StateKind, Monitor, Replicate, disk::Settings},
 };
 use control::Recorded;
 use erased::AnyAdapter;
 use switching::Releases;
 
 pub(crate) use confirming::Checks;
-pub(crate) use control::{Control, Due, EndHold, InitialPiece, Keep, SpaceReport};
+pub(crate) use control::{Control, Due, EndHold, InitialPiece, Keep};
 pub(crate) use erased::{AnyReplica, DowncastReplica};
 pub(crate) use offline::Runner;
 pub(crate) use switching::Announcement;
@@ -85,10 +84,6 @@ pub struct Replica<M> {
     /// The last entry that asked for a comparison.
     compare_at: Index,
     error: Option<String>,
-    /// Whether a client's command has been applied.
-    has_writes: bool,
-    /// The cluster of the member list in the last restored snapshot.
-    restored_from: Option<u64>,
     /// How many checkpoints have waited for the replay to be verified.
     postponed: u8,
     /// The latest confirmation that the entries at hand show.
@@ -155,8 +150,6 @@ impl<M: StateMachine> Replica<M> {
             last: None,
             compare_at: Index(0),
             error: None,
-            has_writes: false,
-            restored_from: None,
             postponed: 0,
             known_confirmation: 0,
             unconfirmed_bytes: 0,
@@ -235,7 +228,7 @@ impl<M: StateMachine> Replica<M> {
         }
 
         let version = self.version();
-        let is_out_of_space = self.count.full_voters().next().is_some();
+        let is_out_of_space = self.members.full_voters().chain(self.count.full_voters()).next().is_some();
         let is_legacy = self.is_legacy();
 
         // A rebuild applies old entries again, which the node must not see.
@@ -248,7 +241,8 @@ impl<M: StateMachine> Replica<M> {
             self.publish_count();
         }
 
-        let settings = Settings { version, is_legacy, is_out_of_space };
+        let settings =
+            Settings { version, is_legacy, is_out_of_space, floor: Floor::of(self.members.timeline()) };
         self.adapter.configure(self.sessions.machine_mut(), settings);
     }
 
@@ -297,17 +291,6 @@ impl<M: StateMachine> Replica<M> {
         self.monitor.set_replaying(false);
     }
 
-    /// Returns whether a session entry may hold a client's command, unlike a registration or a tick.
-    fn is_write(&self, entry: &Entry) -> bool {
-        match sessions::Command::try_from(entry.payload.clone()) {
-            Ok(sessions::Command::Apply { command, .. }) => {
-                !self.is_typed() || !matches!(Envelope::open(&command), (Some(_), []))
-            }
-            Ok(_) => false,
-            Err(_) => true,
-        }
-    }
-
     fn update(&mut self, entry: &Entry, update: &[u8]) -> Result<Receipt, MembershipError> {
         let mut update =
             Update::decode(update).map_err(|error| MembershipError::Invalid(error.to_string()))?;
@@ -321,6 +304,11 @@ impl<M: StateMachine> Replica<M> {
         legacy::convert_update(&mut update, self.count.has_begun());
         let former_cluster = self.members.cluster;
         let receipt = self.members.apply(&update)?;
+
+        // From here on, the members report their disks to the list.
+        if !legacy::is_old(&update) {
+            self.count.full_disks.clear();
+        }
 
         if let Some(Change::Initialize(members)) = &update.change {
             // A state that was restored or recovered has new members, which have confirmed nothing yet.
@@ -357,7 +345,6 @@ impl<M: StateMachine> Replica<M> {
 
     /// Applies an entry that belongs to the sessions.
     fn apply_session(&mut self, entry: &Entry, runner: Option<&mut dyn Runner<M>>) -> ReplicaReply {
-        self.has_writes = self.has_writes || self.is_write(entry);
         if self.has_given_up {
             return ReplicaReply::Withheld;
         }
@@ -516,7 +503,6 @@ impl<M: StateMachine> StateMachine for Replica<M> {
             self.has_given_up = true;
         }
 
-        self.restored_from = Some(self.members.cluster);
         if self.members.cluster != 0 {
             self.monitor.origin.set(None);
         }
@@ -552,10 +538,6 @@ impl<M: StateMachine> Registry for Replica<M> {
             );
         }
         Ok(())
-    }
-
-    fn has_accepted_writes(&self, cluster: u64) -> bool {
-        self.has_writes || self.restored_from == Some(cluster)
     }
 
     fn may_vote(&self, id: u64) -> bool {

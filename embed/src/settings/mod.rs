@@ -18,7 +18,7 @@ mod time;
 mod trust;
 
 pub use path::{existing_file, has_shell_syntax, is_in_use, is_pem, path, path_in};
-pub use scalar::{boolean, listen_address, number, positive, refuse_comment, unquote, voters};
+pub use scalar::{boolean, cluster_id, listen_address, number, positive, refuse_comment, unquote, voters};
 pub use size::size;
 pub use time::{backup_interval, duration, milliseconds, seconds, silence, whole_seconds, with_units};
 pub use trust::{SECRET_VARIABLE, Trust};

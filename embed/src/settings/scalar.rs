@@ -39,6 +39,16 @@ pub fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
+/// Parses a cluster's id.
+pub fn cluster_id(text: &str) -> Result<u64, String> {
+    let text = trim(text);
+    let has_digits = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    match u64::from_str_radix(text, 16) {
+        Ok(id) if has_digits && id > 0 => Ok(id),
+        _ => Err(format!("\"{text}\" is not a cluster id: 16 hexadecimal digits, not all zero")),
+    }
+}
+
 /// Parses a whole number.
 pub fn number<T: FromStr<Err = ParseIntError>>(text: &str) -> Result<T, String> {
     trim(text).parse().map_err(|error| format!("expected a whole number, without a unit: {error}"))

@@ -1,6 +1,6 @@
 //! [`Trust`]: where the credentials of the peer port come from.
 
-use std::{env, fs, path::PathBuf};
+use std::{env, path::PathBuf};
 
 use quorate_transport_quic::{Credentials, Secret};
 
@@ -49,14 +49,14 @@ impl Trust {
         }
     }
 
-    /// Returns what its files hold, so that a change can be noticed however they are replaced.
-    pub(crate) fn contents(&self) -> Vec<Option<Vec<u8>>> {
-        let files = match self {
-            Self::Certificates { ca, cert, key } => vec![ca, cert, key],
-            Self::SecretFile(path) => vec![path],
+    /// Returns its files: the certificates, and then the key or the secret.
+    #[must_use]
+    pub fn paths(&self) -> Vec<PathBuf> {
+        match self {
+            Self::Certificates { ca, cert, key } => vec![cert.clone(), ca.clone(), key.clone()],
+            Self::SecretFile(path) => vec![path.clone()],
             Self::SecretVariable => Vec::new(),
-        };
-        files.into_iter().map(|file| fs::read(file).ok()).collect()
+        }
     }
 }
 

@@ -6,10 +6,10 @@
     reason = "`Replicate` needs these items, but does not export them"
 )]
 
-use std::ops::RangeInclusive;
+use std::{cmp::Ordering, ops::RangeInclusive};
 
 use bytes::Bytes;
-use quorate_core::{Index, LogId, StateError};
+use quorate_core::{Entry, Index, LogId, StateError};
 use quorate_runtime_tokio::BoxFuture;
 
 use super::{
@@ -46,6 +46,16 @@ pub trait Adapter<S: Replicate> {
     /// Returns whether the command may be proposed while a voter's disk is full.
     fn frees_space(_command: &S::Command) -> bool {
         true
+    }
+
+    /// Returns the encoding of a command for [`Adapter::begin_trial`], if this kind of state has trials.
+    fn encode_for_trial(_command: &S::Command) -> Option<Bytes> {
+        None
+    }
+
+    /// Copies the state, and returns the job that applies `entry` to the copy.
+    fn begin_trial(_machine: &S::Machine, _entry: Entry) -> Option<Trial> {
+        None
     }
 
     fn encode(command: S::Command) -> Result<Bytes>;
@@ -138,6 +148,10 @@ pub trait Adapter<S: Replicate> {
 
     fn reset_clock(_machine: &mut S::Machine, _entry: LogId, _envelope: Envelope) {}
 
+    fn rebuild_indexes(_machine: &mut S::Machine) -> Result<(), StateError> {
+        Ok(())
+    }
+
     /// Returns what connects the machine to its node, unless it is a hand-written one.
     fn sinks(_machine: &S::Machine) -> Option<SinksRef<'_, S>> {
         None
@@ -166,6 +180,10 @@ pub trait Adapter<S: Replicate> {
         None
     }
 }
+
+/// Compares the size of a state's copy after a command with that before, unless the command fails. It may take as long as
+/// a snapshot.
+pub type Trial = Box<dyn FnOnce() -> Option<Ordering> + Send>;
 
 /// What runs the steps of a state machine, and what they change.
 pub struct Parts<E, T> {

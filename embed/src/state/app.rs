@@ -194,7 +194,8 @@ use crate::format::hash;
 /// # Rolling back
 ///
 /// Before the switch, start the previous release again, one node at a time. After it, only a
-/// [restore](crate::Builder::restore) of the backup goes back. If several nodes have one, take the newest.
+/// [restore](crate::Builder::restore) of the backup goes back. If several nodes have one, take the newest. They keep those
+/// of the last two switches, and an archive has them too.
 ///
 /// A release may change `apply` without a version in a way that no replay reveals. While it is a minority, its nodes stop.
 /// Once it is a majority, its results are confirmed and stay, so the previous release fails with
@@ -275,9 +276,11 @@ pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {
         1
     }
 
-    /// Returns whether `command` adds no data, as one that deletes does. While a voter's disk is nearly full, only such
-    /// commands of up to 64 KiB are proposed, and all others fail with [`Error::NoSpace`](crate::Error::NoSpace). Reads and
-    /// timers go on. The default is `false`.
+    /// Returns whether `command` adds no data, as one that deletes does. While a voter's disk is nearly full, such
+    /// commands of up to 64 KiB are still proposed. Any other is first tried on a copy of the state, which takes about as
+    /// long as a snapshot, and fails with [`Error::NoSpace`](crate::Error::NoSpace) unless it makes that smaller. While
+    /// commands that add data keep coming, those of the same variant and about the same size get few trials. The default
+    /// is `false`.
     fn frees_space(command: &Self::Command) -> bool {
         let _ = command;
         false

@@ -10,11 +10,12 @@ use quorate_core::{Index, LogId};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
+    Floor,
     adapter::Adapter as _,
     clock::Clock,
     replicate::Replicate,
-    timeline::{Counters, Timeline},
     timers::TimerId,
+    timing::{Counters, Timing},
 };
 use crate::format::{codec::Declined, hash::scramble, write_command};
 
@@ -23,7 +24,7 @@ use crate::format::{codec::Declined, hash::scramble, write_command};
 /// To call `apply` in a unit test, pass `&mut Context::default()`. Its time is the Unix epoch, and its timers never
 /// fire.
 pub struct Context<S: Replicate> {
-    pub(crate) timeline: Timeline,
+    pub(crate) timing: Timing,
     pub(crate) version: u32,
     /// The events that have not been published yet.
     pub(crate) events: Vec<S::Event>,
@@ -32,6 +33,7 @@ pub struct Context<S: Replicate> {
     /// Why the step was undone, although the release has no fault.
     pub(crate) declined: Option<Declined>,
     index: Index,
+    floor: Floor,
     /// The state of a SplitMix64 generator.
     pub(super) random: u64,
     /// Reused for encoding scheduled commands.
@@ -71,18 +73,21 @@ pub(crate) struct StepContext {
     /// What it has added to the hash of the timers.
     #[prost(fixed64, tag = "7")]
     pub(crate) timers_change: u64,
+    #[prost(message, optional, tag = "8")]
+    pub(crate) floor: Option<Floor>,
 }
 
 impl<S: Replicate> Context<S> {
-    pub(crate) const fn new(timeline: Timeline, entry: LogId, seed: u64, version: u32) -> Self {
+    pub(crate) const fn new(timing: Timing, entry: LogId, seed: u64, version: u32, floor: Floor) -> Self {
         let random = seed ^ scramble(entry.index.0);
         Self {
-            timeline,
+            timing,
             version,
             events: Vec::new(),
             failure: None,
             declined: None,
             index: entry.index,
+            floor,
             random,
             buffer: Vec::new(),
             undo: None,
@@ -105,9 +110,9 @@ impl<S: Replicate> Context<S> {
         for change in undo.into_iter().rev() {
             match change {
                 TimerChange::Scheduled(id) => {
-                    self.timeline.cancel(id);
+                    self.timing.cancel(id);
                 }
-                TimerChange::Cancelled { id, command } => self.timeline.set(id, &command),
+                TimerChange::Cancelled { id, command } => self.timing.set(id, &command),
             }
         }
 
@@ -119,7 +124,7 @@ impl<S: Replicate> Context<S> {
     pub(crate) fn begin_recorded(&mut self) -> StepContext {
         self.begin();
 
-        let Counters { clock, scheduled } = self.timeline.counters();
+        let Counters { clock, scheduled } = self.timing.counters();
         StepContext {
             index: self.index.0,
             random: self.random,
@@ -128,7 +133,8 @@ impl<S: Replicate> Context<S> {
             scheduled,
             cancelled: Vec::new(),
             // `end_recorded` adds the hash after the step, which leaves the difference.
-            timers_change: self.timeline.hash().wrapping_neg(),
+            timers_change: self.timing.hash().wrapping_neg(),
+            floor: (self.floor != Floor::ZERO).then_some(self.floor),
         }
     }
 
@@ -145,20 +151,20 @@ impl<S: Replicate> Context<S> {
         }
 
         self.end(is_kept);
-        record.timers_change = record.timers_change.wrapping_add(self.timeline.hash());
+        record.timers_change = record.timers_change.wrapping_add(self.timing.hash());
     }
 
     /// Returns a context in which the recorded step does the same again.
     pub(crate) fn of_step(record: &StepContext) -> Self {
-        let mut timeline = Timeline::NEW;
-        timeline.reset_counters(Counters { clock: record.clock, scheduled: record.scheduled });
+        let mut timing = Timing::NEW;
+        timing.reset_counters(Counters { clock: record.clock, scheduled: record.scheduled });
 
         // The step only sees whether a timer that it cancels exists, so the commands can be empty.
         for &[due, number] in record.cancelled.as_chunks().0 {
-            timeline.set(TimerId { due, number }, &[]);
+            timing.set(TimerId { due, number }, &[]);
         }
 
-        let context = Self::new(timeline, LogId::ZERO, 0, record.version);
+        let context = Self::new(timing, LogId::ZERO, 0, record.version, record.floor.unwrap_or_default());
         Self { index: Index(record.index), random: record.random, ..context }
     }
 
@@ -167,7 +173,7 @@ impl<S: Replicate> Context<S> {
         if can_roll_back {
             self.begin();
         }
-        Mark { random: self.random, counters: self.timeline.counters() }
+        Mark { random: self.random, counters: self.timing.counters() }
     }
 
     /// Leaves the context as if the step had been skipped.
@@ -176,7 +182,7 @@ impl<S: Replicate> Context<S> {
         self.events.clear();
         self.failure = None;
         self.random = mark.random;
-        self.timeline.reset_counters(mark.counters);
+        self.timing.reset_counters(mark.counters);
     }
 
     /// Returns the time at which the leader accepted the command. Only
@@ -187,7 +193,7 @@ impl<S: Replicate> Context<S> {
     /// that reaches no peer trusts its own.
     #[must_use]
     pub fn now(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + self.timeline.now()
+        SystemTime::UNIX_EPOCH + self.timing.now()
     }
 
     /// Returns 64 random bits. They can be predicted from earlier ones, so **do not use them for secrets**.
@@ -197,9 +203,12 @@ impl<S: Replicate> Context<S> {
     }
 
     /// Returns the index of the command's log entry. It never decreases, but several commands can share one.
+    ///
+    /// After a restore or a recovery, it jumps above all that the lost cluster can have returned, and from then on differs
+    /// from the index in the log. It stays below 2⁵³.
     #[must_use]
     pub const fn index(&self) -> u64 {
-        self.index.0
+        self.index.0 + self.floor.index_offset
     }
 
     /// Returns the [version](crate::App#upgrades) of the state.
@@ -234,7 +243,8 @@ impl<S: Replicate> Context<S> {
     where
         S::Command: Serialize + DeserializeOwned,
     {
-        let id = self.timeline.reserve(self.index, delay);
+        self.timing.skip_ids_to(self.floor.id);
+        let id = self.timing.reserve(self.index, delay);
         self.set_timer(id, &command)
     }
 
@@ -250,7 +260,8 @@ impl<S: Replicate> Context<S> {
         S::Command: Serialize + DeserializeOwned,
     {
         let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let id = self.timeline.reserve_at(since_epoch);
+        self.timing.skip_ids_to(self.floor.id);
+        let id = self.timing.reserve_at(since_epoch);
         self.set_timer(id, &command)
     }
 
@@ -259,7 +270,7 @@ impl<S: Replicate> Context<S> {
         S::Command: Serialize + DeserializeOwned,
     {
         match write_command(command, &mut self.buffer) {
-            Ok(()) => self.timeline.set(id, &self.buffer),
+            Ok(()) => self.timing.set(id, &self.buffer),
             Err(error) => self.failure = Some(format!("a scheduled command was dropped: {error}")),
         }
 
@@ -271,7 +282,7 @@ impl<S: Replicate> Context<S> {
 
     /// Cancels a timer. Returns `false` if it has already fired or been cancelled.
     pub fn cancel(&mut self, timer: TimerId) -> bool {
-        let Some(command) = self.timeline.cancel(timer) else { return false };
+        let Some(command) = self.timing.cancel(timer) else { return false };
         if let Some(undo) = &mut self.undo {
             undo.push(TimerChange::Cancelled { id: timer, command });
         }
@@ -282,7 +293,7 @@ impl<S: Replicate> Context<S> {
 impl<S: Replicate> Default for Context<S> {
     /// Returns a context at the release's own version.
     fn default() -> Self {
-        Self::new(Timeline::NEW, LogId::ZERO, 0, S::PrivateAdapter::VERSION)
+        Self::new(Timing::NEW, LogId::ZERO, 0, S::PrivateAdapter::VERSION, Floor::ZERO)
     }
 }
 

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use quorate_core::{Entry, Index, LogId};
 
 use super::{
-    Typed,
+    Floor, Typed,
     adapter::{Switch, Target},
     context::Context,
     run::Run,
     sinks::{ErasedSinks, Sinks},
-    timeline::Timeline,
+    timing::Timing,
     watcher::Watcher,
 };
 use crate::format::{
@@ -26,8 +26,9 @@ const REPLY_CAPACITY: usize = 32;
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[allow(unreachable_pub, reason = "`Replicate` needs it, but does not export it")]
 pub struct Executor {
-    pub(crate) timeline: Timeline,
+    pub(crate) timing: Timing,
     pub(crate) version: u32,
+    pub(crate) floor: Floor,
     /// Why the replica must stop.
     pub(crate) error: Option<String>,
     sinks: ErasedSinks,
@@ -35,7 +36,7 @@ pub struct Executor {
 
 impl Executor {
     pub(crate) const NEW: Self =
-        Self { timeline: Timeline::NEW, version: 1, error: None, sinks: ErasedSinks::EMPTY };
+        Self { timing: Timing::NEW, version: 1, floor: Floor::ZERO, error: None, sinks: ErasedSinks::EMPTY };
 
     pub(crate) fn connect<S: Typed>(&mut self, sinks: Sinks<S>) {
         self.sinks = ErasedSinks::new(sinks);
@@ -96,18 +97,18 @@ impl Executor {
     }
 
     pub(crate) fn reset_clock<S: Typed>(&mut self, entry: LogId, envelope: Envelope) {
-        self.timeline.reset_clock(entry, envelope);
+        self.timing.reset_clock(entry, envelope);
         if let Some(sinks) = self.sinks.get::<S>() {
-            sinks.monitor.stopwatch.follow(&self.timeline, false);
+            sinks.monitor.stopwatch.follow(&self.timing, false);
         }
     }
 
-    /// Takes the timeline of a snapshot or a checkpoint, and tells the node.
-    pub(crate) fn restore<S: Typed>(&mut self, timeline: Timeline) {
-        self.timeline = timeline;
+    /// Takes the clock and the timers of a snapshot or a checkpoint, and tells the node.
+    pub(crate) fn restore<S: Typed>(&mut self, timing: Timing) {
+        self.timing = timing;
         self.error = None;
         if let Some(sinks) = self.sinks.get::<S>() {
-            sinks.monitor.stopwatch.follow(&self.timeline, false);
+            sinks.monitor.stopwatch.follow(&self.timing, false);
         }
     }
 
@@ -125,10 +126,11 @@ impl Executor {
         watcher: Option<&mut dyn Watcher<S>>,
         steps: impl FnOnce(&mut Run<'_, S>) -> T,
     ) -> T {
-        // The context owns the timeline while the steps run.
-        let timeline = mem::replace(&mut self.timeline, Timeline::NEW);
+        // The context owns the clock and the timers while the steps run.
+        let timing = mem::replace(&mut self.timing, Timing::NEW);
         let seed = envelope.map_or(0, |envelope| envelope.seed);
-        let cx = Context::new(timeline, entry, seed, self.version);
+        let cx = Context::new(timing, entry, seed, self.version, self.floor);
+        let _in_step = self.floor.enter();
 
         let sinks = self.sinks.get::<S>();
         let monitor = sinks.map(|sinks| &*sinks.monitor).filter(|monitor| monitor.failures.are_allowed.get());
@@ -148,16 +150,16 @@ impl Executor {
         };
 
         if let Some(envelope) = envelope {
-            run.cx.timeline.advance(entry, envelope);
+            run.cx.timing.advance(entry, envelope);
         }
         let result = steps(&mut run);
 
         self.version = run.cx.version;
-        self.timeline = run.cx.timeline;
+        self.timing = run.cx.timing;
         if let Some(sinks) = sinks {
             let is_idle_tick = run.steps == 0;
             sinks.monitor.failures.set_running(None);
-            sinks.monitor.stopwatch.follow(&self.timeline, is_idle_tick);
+            sinks.monitor.stopwatch.follow(&self.timing, is_idle_tick);
         }
 
         result

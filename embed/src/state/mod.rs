@@ -10,7 +10,7 @@
 //! | `outbox` | Holds the items that await their delivery |
 //! | `failures` | Keeps track of the steps that fail |
 //! | `rehearsal` | Tries a migration on a copy of the state |
-//! | `context`, `timeline`, `clock`, `timers` | The time, random numbers and timers that a command sees |
+//! | `context`, `timing`, `clock`, `timers` | The time, random numbers and timers that a command sees |
 //! | `watcher` | Shows each step to a replay |
 //! | `sinks`, `events`, `monitor`, `stopwatch` | What a state tells its node. None of it is replicated |
 
@@ -23,6 +23,7 @@ mod engine;
 pub(crate) mod events;
 mod executor;
 mod failures;
+mod floor;
 pub(crate) mod keys;
 mod memory;
 mod monitor;
@@ -35,11 +36,11 @@ mod run;
 mod service;
 pub(crate) mod sinks;
 mod stopwatch;
-mod timeline;
 mod timers;
+mod timing;
 pub(crate) mod watcher;
 
-pub(crate) use adapter::{Adapter, Kind, Parts, Reading, Switch, Verdict};
+pub(crate) use adapter::{Adapter, Kind, Parts, Reading, Switch, Trial, Verdict};
 pub use app::App;
 #[cfg(test)]
 pub(crate) use app::Nothing;
@@ -48,6 +49,7 @@ pub(crate) use context::StepContext;
 pub use disk::DiskMachine;
 pub use engine::{Damaged, Engine, Export, OnDisk};
 pub use events::{Events, Gap};
+pub(crate) use floor::{Floor, next_id};
 pub use memory::Machine;
 pub(crate) use monitor::{Flag, Monitor};
 pub(crate) use once::MAX_REPLY_BYTES;
@@ -56,5 +58,5 @@ pub use outbox::{Outbox, Pending};
 pub use plain::Plain;
 pub use replicate::{Replicate, Typed};
 pub use service::Service;
-pub(crate) use timeline::Timeline;
 pub use timers::TimerId;
+pub(crate) use timing::Timing;

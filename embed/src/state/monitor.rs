@@ -66,8 +66,6 @@ pub(crate) struct Monitor {
     pub(crate) is_damaged: Flag,
     /// The tables are damaged only in pages that no command has needed, so they still serve.
     pub(crate) has_idle_damage: Flag,
-    /// This node's disk is full, apart from a reserve.
-    pub(crate) is_space_low: Flag,
     /// The log says that some voter's disk is full.
     pub(crate) is_out_of_space: Flag,
     /// How much the replica has read from snapshots.

@@ -64,7 +64,7 @@ impl<S: Typed> Run<'_, S> {
 
     /// Appends the reply, unless the command must run. Returns `None` if the replica must stop.
     fn answer_from_keys(&mut self, header: Header, out: &mut Vec<u8>) -> Option<Lookup> {
-        let now = self.cx.timeline.clock().elapsed / MICROS_PER_SECOND;
+        let now = self.cx.timing.clock().elapsed / MICROS_PER_SECOND;
 
         // The entry's first command with a key removes the expired ones. A tick must not do that, because replicas
         // take the state to be unchanged after one that fires no timer.
@@ -108,7 +108,7 @@ impl<S: Typed> Run<'_, S> {
 
     fn remember(&mut self, header: Header, reply: &[u8]) {
         // Rounded up, so that the key lasts for its whole lifetime.
-        let now = self.cx.timeline.clock().elapsed.div_ceil(MICROS_PER_SECOND);
+        let now = self.cx.timing.clock().elapsed.div_ceil(MICROS_PER_SECOND);
         let reply = if reply.len() <= MAX_REPLY_BYTES { reply } else { REPLY_NOT_KEPT };
 
         let remembered = Remembered {
@@ -125,7 +125,7 @@ impl<S: Typed> Run<'_, S> {
             return None;
         }
 
-        match S::PrivateAdapter::with_keys(self.state, &mut self.cx.timeline.keys, work) {
+        match S::PrivateAdapter::with_keys(self.state, &mut self.cx.timing.keys, work) {
             Ok(value) => Some(value),
             Err(why) => {
                 *self.error = Some(why);
@@ -144,6 +144,6 @@ impl<S: Typed> Run<'_, S> {
 
         let what = format!("the cluster has had {count} idempotency keys, and refuses new ones at {limit}");
         let advice = "Raise their number or shorten their lifetime, with `Builder::remember_keys`";
-        sinks.monitor.problems.note("keys", Problem::new(ProblemKind::Keys, what, advice));
+        sinks.monitor.problems.note("keys", Problem::new(ProblemKind::Space, what, advice));
     }
 }

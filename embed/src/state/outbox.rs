@@ -16,7 +16,7 @@ pub struct Outbox<T> {
 impl<T> Outbox<T> {
     /// Adds an item, and returns its id.
     pub fn push(&mut self, item: T) -> u64 {
-        self.last_id += 1;
+        self.last_id = super::next_id(self.last_id);
         self.items.insert(self.last_id, item);
         self.last_id
     }

@@ -1,7 +1,7 @@
 //! Tries what a release would do to a state, before it does (decision 52).
 
 use super::{
-    Switch, Timeline, Typed,
+    Switch, Timing, Typed,
     adapter::{Adapter as _, Target},
     executor::Executor,
 };
@@ -18,7 +18,7 @@ pub(super) fn migrate<S: Typed>(
 ) -> Result<(), String> {
     // A clone tells no node of its steps.
     let mut executor = executor.clone();
-    check_timers::<S>(&executor.timeline, true)?;
+    check_timers::<S>(&executor.timing, true)?;
 
     catch(|| executor.migrate::<S>(copy, switch, None)).map_err(|panic| format!("the migration {panic}"))?;
     match executor.error {
@@ -48,8 +48,8 @@ pub(super) fn repeat<S: Typed>(
 }
 
 /// Checks that each pending timer's command decodes, and with `check_values` that it loses no value.
-pub(super) fn check_timers<S: Typed>(timeline: &Timeline, check_values: bool) -> Result<(), String> {
-    for stored in timeline.commands() {
+pub(super) fn check_timers<S: Typed>(timing: &Timing, check_values: bool) -> Result<(), String> {
+    for stored in timing.commands() {
         let command: S::Command = codec::decode(stored)
             .map_err(|error| format!("it cannot decode the command of a pending timer ({error})"))?;
 

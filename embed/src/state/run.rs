@@ -61,9 +61,9 @@ enum Outcome<R> {
 impl<'a, S: Typed> Run<'a, S> {
     /// Fires the timers that are due. Those that they schedule wait for the next entry.
     pub(super) fn fire_timers(&mut self) {
-        for id in self.cx.timeline.due(TIMERS_PER_ENTRY) {
+        for id in self.cx.timing.due(TIMERS_PER_ENTRY) {
             // An earlier timer may have cancelled this one.
-            let Some(command) = self.cx.timeline.cancel(id) else { continue };
+            let Some(command) = self.cx.timing.cancel(id) else { continue };
             self.set_running(Some(self.steps));
 
             let Outcome::Ran(reply) = self.step(&command, Kind::Timer) else { continue };
@@ -221,7 +221,7 @@ impl<'a, S: Typed> Run<'a, S> {
                 "It was dropped, unless another member could apply it. Correct the release, and schedule it again"
             }
         };
-        monitor.problems.note("step", Problem::new(ProblemKind::FailedStep, &why, advice));
+        monitor.problems.note("step", Problem::new(ProblemKind::Application, &why, advice));
 
         if let Err(stopped) = monitor.failures.fail(step, place, why) {
             *self.error = Some(stopped.to_string());
@@ -288,8 +288,8 @@ impl<'a, S: Typed> Run<'a, S> {
                 position: (self.entry, number),
                 state,
                 hash,
-                timers: self.cx.timeline.hash(),
-                now: self.cx.timeline.now(),
+                timers: self.cx.timing.hash(),
+                now: self.cx.timing.now(),
                 random: self.cx.random,
             });
         };
@@ -311,7 +311,7 @@ impl<'a, S: Typed> Run<'a, S> {
 
         if let Some(Sinks { observer: Some(observer), .. }) = self.sinks {
             let events = &self.cx.events;
-            let timers = self.cx.timeline.hash();
+            let timers = self.cx.timing.hash();
             let failure = failure.as_deref();
 
             let look = |state: &S::State, hash: &dyn Fn() -> Option<u64>| {
@@ -340,8 +340,8 @@ impl<'a, S: Typed> Run<'a, S> {
     fn notify_watcher(&mut self, reply: Option<&S::Reply>, failure: Option<&str>) {
         let Some(watcher) = &mut self.watcher else { return };
         let events = &self.cx.events;
-        let now = self.cx.timeline.now();
-        let timers = self.cx.timeline.hash();
+        let now = self.cx.timing.now();
+        let timers = self.cx.timing.hash();
 
         let look = |state: &S::State, hash: &dyn Fn() -> Option<u64>| {
             watcher.end(Finished { state, hash, reply, events, failure, now, timers });
@@ -360,7 +360,7 @@ impl<'a, S: Typed> Run<'a, S> {
 
         let what = format!("in a timer at index {}, {failure}", self.entry.index);
         let advice = "Correct the release, and repeat the timer's work with a command";
-        monitor.problems.note("timer", Problem::new(ProblemKind::DroppedTimer, what, advice));
+        monitor.problems.note("timer", Problem::new(ProblemKind::Application, what, advice));
     }
 
     fn stop_for_unheard(&mut self, failure: &str) {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_core::{Term, sessions::Command};
 use tokio::{sync::Notify, time::Instant};
 
-use super::{clock::Clock, timeline::Timeline};
+use super::{clock::Clock, timing::Timing};
 use crate::format::envelope::{Envelope, Stamp};
 
 /// The longest time between two stamps while timers are pending. A crash of the whole cluster loses up to this much.
@@ -56,23 +56,23 @@ impl Default for Stopwatch {
 }
 
 impl Stopwatch {
-    /// Follows the timeline after an entry or a snapshot.
-    pub(crate) fn follow(&self, timeline: &Timeline, is_idle_tick: bool) {
+    /// Follows the clock and the timers after an entry or a snapshot.
+    pub(crate) fn follow(&self, timing: &Timing, is_idle_tick: bool) {
         let mut state = self.lock();
-        if state.seen.resets != timeline.clock().resets {
+        if state.seen.resets != timing.clock().resets {
             state.reset_at = Some(Instant::now());
         }
-        if state.seen != timeline.clock() {
-            state.seen = timeline.clock();
+        if state.seen != timing.clock() {
+            state.seen = timing.clock();
             state.seen_at = Instant::now();
         }
         state.idle_ticks += u64::from(is_idle_tick);
-        state.pending_timers = timeline.pending_timers();
+        state.pending_timers = timing.pending_timers();
 
         let before = state.next_tick;
         let had_calendar_timers = state.has_calendar_timers;
-        state.has_calendar_timers = timeline.has_calendar_timers();
-        state.next_tick = timeline.until_due().map(|wait| state.seen_at + wait.min(TICK_INTERVAL));
+        state.has_calendar_timers = timing.has_calendar_timers();
+        state.next_tick = timing.until_due().map(|wait| state.seen_at + wait.min(TICK_INTERVAL));
 
         // The first calendar timer can also bring the tick forward: see `next_tick`.
         let is_earlier = state.next_tick.is_some_and(|next| before.is_none_or(|before| next < before));

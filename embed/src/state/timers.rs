@@ -13,11 +13,11 @@ use crate::format::hash::scramble;
 pub struct TimerId {
     /// When it fires: the clock's elapsed time, or for a calendar timer the time since the Unix epoch.
     pub(super) due: u64,
-    /// How many timers were scheduled before it, plus [`CALENDAR`] for a calendar timer.
+    /// Its serial number, plus [`CALENDAR`] for a calendar timer.
     pub(super) number: u64,
 }
 
-/// Marks the number of a calendar timer. No count of timers gets this high, and JavaScript can still read it.
+/// Marks the number of a calendar timer. No serial number gets this high, and JavaScript can still read it.
 pub(super) const CALENDAR: u64 = 1 << 52;
 
 impl TimerId {
@@ -25,7 +25,7 @@ impl TimerId {
         self.number & CALENDAR != 0
     }
 
-    /// Returns how many timers were scheduled before it.
+    /// Returns a number that is higher for a timer that was scheduled later.
     pub(super) const fn serial(self) -> u64 {
         self.number & !CALENDAR
     }

@@ -140,6 +140,7 @@ mod recent;
 mod remembered;
 mod row;
 mod rows;
+mod salvage;
 mod scan;
 mod store;
 mod table;
@@ -160,6 +161,7 @@ pub use index::Index;
 pub use key::{AsKey, Key, Prefix};
 #[doc(hidden)]
 pub use rows::Rows;
+pub(crate) use salvage::Salvage;
 pub use scan::{Keys, Scan};
 pub(crate) use store::verify_file;
 pub use table::{AnyTable, Table};

@@ -8,7 +8,7 @@ use super::{
     AnyTable, Table, Tx, View,
     table::{Schema, sealed::HasSchema},
 };
-use crate::state::{Extent, Outbox, Pending};
+use crate::state::{Extent, Outbox, Pending, next_id};
 
 /// The key of the row that holds the last id. It stays when the outbox is empty, so that no id is used twice.
 const LAST_ID: u64 = 0;
@@ -52,7 +52,7 @@ impl<T: Serialize + DeserializeOwned> OutboxTable<T> {
 
     /// Adds an item, and returns its id.
     pub fn push(self, tx: &mut Tx, item: T) -> u64 {
-        let id = self.last_id(tx) + 1;
+        let id = next_id(self.last_id(tx));
         tx.insert(self.0, LAST_ID, Row::LastId(id));
         tx.insert(self.0, id, Row::Item(item));
         id

@@ -163,7 +163,8 @@ fn apply_again<S: TableService>(tx: &mut Tx, step: &StoredStep) -> Result<(), St
     };
 
     let mut cx = Context::<Tables<S>>::of_step(&step.context);
-    let timers_before = cx.timeline.hash();
+    let _in_step = step.context.floor.unwrap_or_default().enter();
+    let timers_before = cx.timing.hash();
     tx.view.version = Some(cx.version());
     tx.rules.is_legacy = !step.ignores_defaults;
 
@@ -182,7 +183,7 @@ fn apply_again<S: TableService>(tx: &mut Tx, step: &StoredStep) -> Result<(), St
         },
     };
 
-    let timers_change = if is_kept { cx.timeline.hash().wrapping_sub(timers_before) } else { 0 };
+    let timers_change = if is_kept { cx.timing.hash().wrapping_sub(timers_before) } else { 0 };
     if timers_change != step.context.timers_change {
         return Err(changed(step, Some("a timer".into())));
     }

@@ -305,7 +305,7 @@ impl<S: TableService> Engine for Rows<S> {
 }
 
 impl<S: TableService> Managed for Rows<S> {
-    fn configure(&mut self, Settings { version, is_legacy, is_out_of_space }: Settings) {
+    fn configure(&mut self, Settings { version, is_legacy, is_out_of_space, .. }: Settings) {
         self.tx.view.version = Some(version);
         self.tx.rules.is_legacy = is_legacy;
         self.is_out_of_space = is_out_of_space;
@@ -349,6 +349,13 @@ impl<S: TableService> Managed for Rows<S> {
 
     fn upkeep(&self, is_space_low: bool) -> Option<Upkeep> {
         self.file.as_ref().map(|file| file.upkeep(is_space_low))
+    }
+
+    fn rebuild_indexes(&mut self) -> Result<(), StateError> {
+        self.write(|tx| {
+            let rebuilt = S::TABLES.iter().try_for_each(|table| tx.rebuild_indexes(table.schema()));
+            tx.check(rebuilt);
+        })
     }
 
     fn declares_tables(&self) -> bool {

@@ -139,7 +139,12 @@ fn try_open(dir: &tempfile::TempDir) -> Result<Rows<Writes>, quorate_core::State
     dir.lock().unwrap();
 
     let mut rows = Rows::open(dir, 1 << 20)?;
-    rows.configure(Settings { version: 1, is_legacy: false, is_out_of_space: false });
+    rows.configure(Settings {
+        version: 1,
+        is_legacy: false,
+        is_out_of_space: false,
+        floor: Default::default(),
+    });
     Ok(rows)
 }
 

@@ -181,6 +181,10 @@ impl<S: Replicate> Cluster<S> {
             starts.spawn(async move {
                 let Ok(started) = timeout(QUORUM_TIMEOUT, &mut start).await else {
                     let why = health.status().await.problem.unwrap_or_default();
+
+                    // A cancelled start releases its directory once its tasks have ended.
+                    drop(start);
+                    sleep(POLL_INTERVAL).await;
                     return Err(Error::Unavailable(format!(
                         "the node at position {position} did not start: {why}"
                     )));
@@ -225,8 +229,8 @@ impl<S: Replicate> Cluster<S> {
         let peers = (0..self.nodes.len()).map(address);
         let builder = crate::builder::builder(self.dir(position)).advertise(address(position)).peers(peers);
         let port = self.switch.port(position);
-        let clock = self.clocks[position].clone();
-        builder.hooks(|hooks| hooks.network_and_clock = Some((port, clock)))
+        let clock: Arc<dyn Clock> = self.clocks[position].clone();
+        builder.hooks(|hooks| (hooks.network, hooks.clock) = (Some(port), Some(clock)))
     }
 }
 

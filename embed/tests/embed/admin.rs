@@ -151,7 +151,7 @@ async fn the_bank_is_repaired_with_one_node_dead_and_diagnosed_with_two() {
     nodes[0].kill().await;
     nodes[0] = bank(&site, 0);
     operator
-        .until_status(|status| count(status, |member| member["problems"][0]["kind"] == "Starting") == 1)
+        .until_status(|status| count(status, |member| member["problems"][0]["kind"] == "NotRunning") == 1)
         .await;
 
     let recover = format!("recover --force-single {}", site.dir(0).display());
@@ -452,7 +452,7 @@ async fn one_skip_ends_a_crash_loop_although_clients_retry() {
     let mut text = String::new();
     until(async || {
         text = operator.run("status").await.output;
-        text.contains("(Crashed)")
+        text.contains("(Stalled)")
     })
     .await;
     let words = text.split_once("`quorate cluster ").unwrap().1.split_once('`').unwrap().0;

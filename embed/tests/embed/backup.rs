@@ -5,10 +5,7 @@ use std::{
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::Command,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex},
     thread,
     time::{Duration, SystemTime},
 };
@@ -229,7 +226,7 @@ async fn a_survivor_is_recovered_and_the_others_join_it() {
     }
 
     let recovery = Recovery::inspect(site.dir(0)).unwrap();
-    assert!(recovery.to_string().contains("must be destroyed") && recovery.last_entry().index.0 > 3);
+    assert!(recovery.to_string().contains("are lost") && recovery.last_entry().index.0 > 3);
     let stale = Recovery::inspect(site.dir(0)).unwrap();
     recovery.force_single().unwrap();
     assert!(stale.force_single().unwrap_err().to_string().contains("has changed"));
@@ -257,29 +254,6 @@ async fn a_restore_waits_for_a_peer_that_may_have_newer_data() {
     fs::remove_file(site.dir(1).join("quorate.store")).unwrap();
     let _damaged = tokio::spawn(start(site.builder(1)));
     until_waiting("has data").await;
-}
-
-#[tokio::test]
-async fn fired_timers_do_not_keep_restored_nodes_apart() {
-    let root = tempfile::tempdir().unwrap();
-    let file = backup_of(root.path(), 1).await;
-    tokio::time::pause();
-    let starts = AtomicU32::new(0);
-    // The first start of each node forms a cluster, and the second restores without peers.
-    let start = move |builder: Builder, _| {
-        let is_restoring = (2..4).contains(&starts.fetch_add(1, Relaxed));
-        if is_restoring { builder.peers([""; 0]).restore(&file) } else { builder }.start(Diary::default())
-    };
-    let mut cluster = Cluster::start_with(2, start).await.unwrap();
-    for position in 0..2 {
-        cluster.stop(position).await;
-        fs::remove_dir_all(cluster.dir(position)).unwrap();
-    }
-    cluster.restart(0..2).await.unwrap();
-    until(async || numbers(cluster.node(0)).await == [1, 0] && numbers(cluster.node(1)).await == [1, 0])
-        .await;
-    cluster.restart(0..2).await.unwrap();
-    assert_eq!(cluster.node(0).members().await.unwrap().len(), 2);
 }
 
 /// Returns three stopped nodes with empty directories. Each start uses what `settings` then holds.
@@ -321,37 +295,4 @@ async fn only_one_node_restores_and_different_backups_are_refused() {
     let error = cluster.restart(0..3).await.unwrap_err();
     assert!(error.to_string().contains("was given another backup"), "{error}");
     assert!((0..3).all(|position| !cluster.dir(position).join("quorate.store").exists()));
-}
-
-#[tokio::test]
-async fn a_separately_restored_node_does_not_serve_alone_after_meeting_a_contender() {
-    let root = tempfile::tempdir().unwrap();
-    let file = backup_of(root.path(), 1).await;
-    tokio::time::pause();
-    let settings = Arc::new(Mutex::new(unchanged()));
-    let mut cluster = emptied_cluster(&settings).await;
-
-    // Without peers, this is like an offline restore.
-    *settings.lock().unwrap() = Box::new(move |builder, _| builder.peers([""; 0]).restore(&file));
-    cluster.restart([0, 2]).await.unwrap();
-    cluster.stop(2).await;
-
-    // The first restored node serves although its peers are absent.
-    *settings.lock().unwrap() = unchanged();
-    cluster.restart([0]).await.unwrap();
-    note(cluster.node(0), 5).await;
-    cluster.restart([1]).await.unwrap();
-
-    // The second meets that cluster while it has no quorum, and then starts again alone.
-    for position in 0..2 {
-        cluster.stop(position).await;
-        tokio::time::sleep(Duration::from_secs(10)).await;
-        let error = cluster.restart([2]).await.unwrap_err();
-        assert!(error.to_string().contains("node1.invalid:1 has data too"), "{error}");
-    }
-
-    // A cancelled start releases its directory a moment later.
-    tokio::time::sleep(Duration::from_secs(10)).await;
-    cluster.restart(0..3).await.unwrap();
-    assert!(numbers(cluster.node(2)).await.contains(&5));
 }

@@ -145,7 +145,7 @@ async fn unencodable_timer_fails_its_proposer_or_is_reported() {
 
     cluster.node(0).propose(Command::ScheduleUnencodable(1)).await.unwrap();
     sleep(3 * SECOND).await;
-    assert!(has_problem(cluster.node(1), ProblemKind::DroppedTimer).await);
+    assert!(has_problem(cluster.node(1), ProblemKind::Application).await);
     note(cluster.node(1), 2).await;
 }
 

@@ -148,6 +148,119 @@ async fn fill_and_free<S: Replicate<Command = Command>>(cluster: &mut Cluster<S>
     assert!(!has_problem(cluster.node(follower), ProblemKind::Space).await);
 }
 
+/// Its author has not thought of full disks.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Unprepared<const VERSION: u32>(InMemory);
+
+impl<const VERSION: u32> App for Unprepared<VERSION> {
+    type Command = Command;
+    type Reply = ();
+    const VERSION: u32 = VERSION;
+
+    fn apply(&mut self, command: Command) {
+        assert!(!matches!(command, Command::Fill), "a bug");
+        App::apply(&mut self.0, command);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_state_in_memory_takes_any_command_that_makes_it_smaller() {
+    let disks = Disks::new();
+    let shared = disks.clone();
+    let start = move |builder, position| shared.attach(builder, position).start(Unprepared::<1>::default());
+    let mut cluster = Cluster::start_with(3, start).await.unwrap();
+    fill_and_free(&mut cluster, &disks).await;
+
+    let node = cluster.node(0);
+    disks.set(1, 100);
+    until(async || is_refusing(node).await).await;
+    for command in [Command::Remove(vec![9]), Command::Fill] {
+        assert!(matches!(node.propose(command).await, Err(Error::NoSpace)));
+    }
+
+    // The repeat removes nothing, and still gets its reply.
+    for _ in 0..2 {
+        node.propose_once("key", Command::Remove(vec![2])).await.unwrap();
+    }
+    assert_eq!(node.read(|state| state.0.0.clone()).await.unwrap(), [5]);
+    assert_eq!(node.status().await.failed_steps, 0);
+}
+
+#[tokio::test]
+async fn an_upgrade_waits_for_room_for_its_backup() {
+    let (dir, disks) = (tempfile::tempdir().unwrap(), Disks::new());
+    let builder = || disks.attach(quorate::builder(dir.path()), 0);
+    let node = builder().start(Unprepared::<1>::default()).await.unwrap();
+    node.propose(Command::Add(1)).await.unwrap();
+    node.raft().snapshot().await.unwrap();
+    node.shutdown().await;
+
+    disks.set(0, 150);
+    let node = builder().start(Unprepared::<2>::default()).await.unwrap();
+    until(async || has_problem(&node, ProblemKind::Migration).await).await;
+    let problem = node.status().await.problem.unwrap();
+    assert!(problem.contains("the switch to version 2 waits") && problem.contains("can spare"), "{problem}");
+    assert_eq!(node.version(), 1);
+    node.propose(Command::Add(2)).await.unwrap();
+
+    disks.set(0, PLENTY);
+    until(async || node.version() == 2).await;
+    assert!(dir.path().join("before-version-2.backup").exists());
+    until(async || node.status().await.problems.is_empty()).await;
+}
+
+#[tokio::test]
+async fn what_is_optional_goes_before_a_write_is_refused() {
+    let (dir, disks) = (tempfile::tempdir().unwrap(), Disks::new());
+    let node = disks.attach(quorate::builder(dir.path()), 0).start(InMemory::default()).await.unwrap();
+    for number in 0..2 {
+        node.propose(Command::Add(number)).await.unwrap();
+        node.raft().snapshot().await.unwrap();
+    }
+    for name in ["diverged-at-5.backup", "before-version-2.backup"] {
+        std::fs::write(dir.path().join(name), "a state").unwrap();
+    }
+    let count = |part: &str| {
+        let files = std::fs::read_dir(dir.path()).unwrap().flatten();
+        files.filter(|file| file.file_name().to_string_lossy().contains(part)).count()
+    };
+    let counts = || [".snapshot", "diverged", "before-version"].map(count);
+
+    disks.set(0, 200);
+    until(async || has_problem(&node, ProblemKind::Space).await).await;
+    assert_eq!(counts(), [2, 1, 1]);
+
+    disks.set(0, 150);
+    until(async || counts() == [1, 0, 1]).await;
+    node.propose(Command::Add(2)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_standby_with_a_full_disk_gets_no_vote() {
+    let disks = Disks::new();
+    let shared = disks.clone();
+    let start = move |builder: Builder, position: usize| {
+        shared.attach(builder, usize::from(position == 3)).start(InMemory::default())
+    };
+
+    // With four voters, a silent one becomes a standby.
+    let mut cluster = Cluster::start_with(4, start).await.unwrap();
+    let (node, standby) = (cluster.node(0).clone(), cluster.node(3).id());
+    let votes =
+        async || node.members().await.is_ok_and(|all| all.iter().any(|it| it.id == standby && it.is_voter));
+    cluster.stop(3).await;
+    until(async || node.is_ready().await && !votes().await).await;
+
+    disks.set(1, 100);
+    cluster.restart([3]).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert!(!votes().await);
+    node.propose(Command::Add(1)).await.unwrap();
+
+    disks.set(1, PLENTY);
+    until(votes).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_state_in_memory_refuses_growth_and_takes_removals() {
     let disks = Disks::new();
@@ -201,6 +314,27 @@ async fn a_full_disk_counts_the_bytes_of_a_command() {
         assert_eq!(result.is_err(), is_refused, "{len} bytes, removing {removed:?}");
     }
     assert_eq!(node.read(|view| view.iter(NUMBERS).keys().collect::<Vec<_>>()).await.unwrap(), [2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_holds_no_more_log_for_a_peer_than_its_disk_can_spare() {
+    let disks = Disks::new();
+    let mut cluster = tables(&disks).await;
+    let position = cluster.leader().await;
+    let leader = cluster.node(position).clone();
+    cluster.stop((position + 1) % 3).await;
+
+    // The warning is 10 MiB away.
+    disks.set(position, 266);
+    let written = leader.raft().progress().borrow().applied.plus(1);
+    for _ in 0..60 {
+        leader.propose(Command::Remove(vec![u64::MAX; 50_000])).await.unwrap().unwrap();
+    }
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    leader.raft().snapshot().await.unwrap();
+
+    until(async || leader.raft().status().await.unwrap().raft.base.index > written).await;
+    assert!(!has_problem(&leader, ProblemKind::Space).await);
 }
 
 #[tokio::test(start_paused = true)]

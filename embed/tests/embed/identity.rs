@@ -2,11 +2,13 @@
 
 use std::{fs, net::UdpSocket, path::Path};
 
-use quorate::{Builder, Error, Node, NodeId, Stopped};
+use quorate::{Builder, Error, Node, NodeId, ProblemKind, Stopped};
 use quorate_core::{GroupId, Membership};
 use quorate_storage_redb::{self as storage, ArchiveReader, Identity, RedbStore};
 
-use crate::support::{Counter, Log, Site, copy_dir, open, stop_all, until, until_voters, within};
+use crate::support::{
+    Counter, Log, Site, copy_dir, has_problem, open, stop_all, until, until_voters, within,
+};
 
 async fn start(builder: Builder) -> quorate::Result<Node<Counter>> {
     within(builder.start(Counter::default())).await
@@ -115,27 +117,6 @@ async fn a_backup_restored_on_any_nodes_gives_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_node_considers_a_peer_that_calls_during_its_probes() {
-    let site = Site::new(3);
-    let backup = site.root.path().join("backup");
-    back_up(&backup, 5).await;
-    restore(&site, 0, &backup).unwrap();
-    // The first node hears that the second is no rival, and then waits for the third.
-    let _silent = UdpSocket::bind(&site.addresses[2]).unwrap();
-    let empty = start(site.builder(1).peers(&site.addresses[1..2])).await.unwrap();
-    let first = tokio::spawn(start(site.builder(0)));
-    within(empty.stopped()).await;
-    empty.shutdown().await;
-    fs::remove_dir_all(site.dir(1)).unwrap();
-    restore(&site, 1, &backup).unwrap();
-    let second = start(site.builder(1).peers(&site.addresses[..2])).await.unwrap();
-    let first = first.await.unwrap().unwrap();
-    assert_ne!(first.id(), second.id(), "each node serves a cluster of its own");
-    assert_eq!(second.propose(1).await.unwrap(), 6);
-    assert_eq!(total(&first).await, 6);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_restored_node_joins_only_a_cluster_from_the_same_backup() {
     let site = Site::new(3);
     let [backup, other] = ["backup", "other"].map(|name| site.root.path().join(name));
@@ -147,20 +128,12 @@ async fn a_restored_node_joins_only_a_cluster_from_the_same_backup() {
     first.propose(1).await.unwrap();
     let second = site.start(1).await;
     assert_eq!(total(&second).await, 6);
-    assert!(matches!(refusal(site.builder(2)).await, Stopped::OtherBackup { .. }));
-    assert_eq!(total(&open(site.dir(2), Counter::default()).await.unwrap()).await, 50);
-}
 
-#[tokio::test(flavor = "multi_thread")]
-async fn restored_node_stops_when_the_former_cluster_returns() {
-    let (site, _copies) = cluster_and_copies().await;
-    let backup = site.root.path().join("backup");
-    back_up(&backup, 50).await;
-    fs::remove_dir_all(site.dir(2)).unwrap();
-    restore(&site, 2, &backup).unwrap();
-    let restored = site.start(2).await;
-    let _former = tokio::join!(site.start(0), site.start(1));
-    assert!(matches!(within(restored.stopped()).await, Stopped::OtherBackup { .. }));
+    let builder = site.builder(2);
+    let health = builder.health();
+    let _waiting = tokio::spawn(start(builder));
+    until(async || health.status().await.problem.is_some_and(|why| why.contains("which has a quorum"))).await;
+    assert_eq!(first.propose(1).await.unwrap(), 7);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -174,21 +147,51 @@ async fn restore_refuses_a_directory_in_use() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wiped_member_without_peers_rejoins_when_contacted() {
+async fn a_member_that_has_formed_a_cluster_alone_stops_and_either_cluster_can_be_kept() {
     let site = Site::new(3);
-    let nodes = site.start_all().await;
-    nodes[0].propose(5).await.unwrap();
-    stop_all(&nodes).await;
+    stop_all(&site.start_all().await).await;
     fs::remove_dir_all(site.dir(2)).unwrap();
     let stray = start(without_peers(&site, 2)).await.unwrap();
-    assert_eq!(total(&stray).await, 0);
+    stray.propose(50).await.unwrap();
 
-    let _others = tokio::join!(site.start(0), site.start(1));
-    assert!(within(stray.stopped()).await.is_lost_state());
+    let others = <[_; 2]>::from(tokio::join!(site.start(0), site.start(1)));
+    assert!(matches!(within(stray.stopped()).await, Stopped::OtherCluster { .. }));
     stray.shutdown().await;
-    let joined = start(without_peers(&site, 2)).await.unwrap();
-    assert_eq!(total(&joined).await, 5);
-    assert!(site.dir(2).join(format!("before-node-{}/quorate.store", joined.id())).exists());
+    assert!(matches!(refusal(site.builder(2)).await, Stopped::OtherCluster { .. }));
+    assert_eq!(others[1].propose(1).await.unwrap(), 1);
+
+    // A supervisor must not get it to serve while the others are down.
+    stop_all(&others).await;
+    assert!(matches!(refusal(site.builder(2)).await, Stopped::OtherCluster { .. }));
+
+    (0..2).for_each(|node| fs::remove_dir_all(site.dir(node)).unwrap());
+    let kept = async {
+        loop {
+            if let Ok(node) = start(site.builder(2)).await {
+                break node;
+            }
+        }
+    };
+    let (first, _second, _kept) = tokio::join!(site.start(0), site.start(1), within(kept));
+    assert_eq!(total(&first).await, 50);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unrelated_clusters_that_list_each_other_both_serve_and_report_it() {
+    let site = Site::new(4);
+    let pair = async |nodes: [usize; 2], peers: &[String]| {
+        let [one, other] = nodes.map(|node| start(site.builder(node).peers(peers)));
+        let (one, other) = tokio::join!(one, other);
+        [one.unwrap(), other.unwrap()]
+    };
+    stop_all(&pair([0, 1], &site.addresses[..2]).await).await;
+    stop_all(&pair([2, 3], &site.addresses[2..]).await).await;
+
+    let clusters = [pair([0, 1], &site.addresses).await, pair([2, 3], &site.addresses).await];
+    for [node, _] in &clusters {
+        until(async || has_problem(node, ProblemKind::Timeline).await).await;
+        assert_eq!(node.propose(1).await.unwrap(), 1);
+    }
 }
 
 #[tokio::test]
@@ -217,38 +220,6 @@ async fn copies_of_one_restored_directory_give_one_cluster() {
     for copy in <[_; 2]>::from(tokio::join!(site.start(1), site.start(2))) {
         assert_eq!(total(&copy).await, 6);
     }
-}
-
-#[tokio::test]
-async fn smaller_of_two_clusters_with_writes_stops() {
-    let (site, log) = (Site::new(3), Log::capture());
-    stop_all(&site.start_all().await).await;
-    fs::remove_dir_all(site.dir(2)).unwrap();
-    let stray = start(without_peers(&site, 2)).await.unwrap();
-    stray.propose(50).await.unwrap();
-    stray.shutdown().await;
-    let others = <[_; 2]>::from(tokio::join!(site.start(0), site.start(1)));
-    others[0].propose(5).await.unwrap();
-
-    let stopped = match start(without_peers(&site, 2)).await {
-        Ok(stray) => {
-            let stopped = within(stray.stopped()).await;
-            stray.shutdown().await;
-            stopped
-        }
-        Err(Error::Stopped(stopped)) => stopped,
-        Err(error) => panic!("{error}"),
-    };
-    assert!(matches!(stopped, Stopped::OtherCluster { can_join: false, .. }), "{stopped}");
-    assert!(matches!(refusal(site.builder(2)).await, Stopped::OtherCluster { can_join: false, .. }));
-    assert_eq!(others[1].propose(1).await.unwrap(), 6);
-
-    stop_all(&others).await;
-    let restarted = tokio::spawn(site.builder(2).start(Counter::default()));
-    until(async || log.contains("that peer does not answer now")).await;
-    (0..2).for_each(|node| fs::remove_dir_all(site.dir(node)).unwrap());
-    let (first, _second) = tokio::join!(site.start(0), site.start(1));
-    assert_eq!((total(&first).await, total(&restarted.await.unwrap().unwrap()).await), (50, 50));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -35,6 +35,7 @@ mod standbys;
 mod supervision;
 mod support;
 mod tables;
+mod timelines;
 mod upgrade;
 mod values;
 mod wall_clock;

@@ -227,7 +227,7 @@ async fn bounded_in_age_and_number<S: Till>() {
 
     let error = add(cluster.node(1), "6", 1).await.unwrap_err();
     assert!(error.is_transient() && error.to_string().contains("remember_keys"), "{error}");
-    until(async || has_problem(cluster.node(1), ProblemKind::Keys).await).await;
+    until(async || has_problem(cluster.node(1), ProblemKind::Space).await).await;
 
     sleep(48 * SECOND).await;
     assert_eq!(add(cluster.node(1), "1", 1).await.unwrap(), 1);

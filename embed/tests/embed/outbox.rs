@@ -213,7 +213,7 @@ async fn a_command_that_removes_nothing_is_reported() {
     tokio::spawn(attempts.delivery(cluster.node(0), Command::Ignored));
 
     cluster.node(0).propose(Command::Send(Letter::Good, 1)).await.unwrap();
-    until(async || has_problem(cluster.node(0), ProblemKind::Delivery).await).await;
+    until(async || has_problem(cluster.node(0), ProblemKind::Task).await).await;
     sleep(60 * SECOND).await;
     assert_eq!(attempts.ids(), [1]);
 }

@@ -245,7 +245,7 @@ async fn a_panic_fails_one_command_of_its_batch<Buggy: Shop, Fixed>() {
         assert!(error.contains(text) && log.contains(text), "{error}");
     }
     assert_eq!(follower.status().await.failed_steps, 7);
-    assert!(follower.is_ready().await && has_problem(&follower, ProblemKind::FailedStep).await);
+    assert!(follower.is_ready().await && has_problem(&follower, ProblemKind::Application).await);
 
     let mut metrics = recorder.snapshotter().snapshot().into_vec();
     metrics.retain(|(key, ..)| key.key().name() == "quorate_failed_steps_total");
@@ -503,7 +503,7 @@ async fn a_state_can_be_kept_if_the_only_member_that_could_apply_is_lost() {
     let mut cluster = Cluster::start(Picky::default).await.unwrap();
     cluster.node(0).read(|picky| picky.is_fixed.set(true)).await.unwrap();
     let _any_outcome = tokio::join!(cluster.node(0).propose(0), cluster.node(0).propose(0));
-    until(async || has_problem(cluster.node(0), ProblemKind::Unwritable).await).await;
+    until(async || has_problem(cluster.node(0), ProblemKind::Application).await).await;
     assert!(has_problem(cluster.node(1), ProblemKind::Diverged).await);
 
     cluster.stop(0).await;

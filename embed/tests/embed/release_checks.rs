@@ -265,6 +265,20 @@ async fn a_switch_leaves_a_backup_and_no_old_command() {
 }
 
 #[tokio::test]
+async fn the_states_before_the_last_two_switches_are_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(dir.path(), &[Full::Add(1)], false).await;
+    open(&dir, till::<Full, 2>()).await.unwrap().shutdown().await;
+    open(&dir, till::<Full, 3>()).await.unwrap().shutdown().await;
+
+    let is_kept =
+        || [2, 3, 4].map(|version| dir.path().join(format!("before-version-{version}.backup")).exists());
+    assert_eq!(is_kept(), [true, true, false]);
+    open(&dir, till::<Full, 4>()).await.unwrap().shutdown().await;
+    assert_eq!(is_kept(), [false, true, true]);
+}
+
+#[tokio::test]
 async fn a_switch_waits_until_its_backup_can_be_written() {
     let (dir, backups) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     fill(dir.path(), &[Full::Add(1)], false).await;

@@ -226,8 +226,8 @@ fn it_has_at_most_40_lines_of_plumbing() {
 }
 
 #[test]
-fn the_checklist_has_advice_for_each_kind_of_problem() {
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/production.md")).unwrap();
+fn the_manual_has_advice_for_each_kind_of_problem() {
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations.md")).unwrap();
     let (_, kinds) = include_str!("../../src/problem/mod.rs").split_once("pub enum ProblemKind {").unwrap();
     let kinds =
         kinds.lines().map(str::trim).take_while(|line| *line != "}").filter(|line| !line.starts_with('/'));
@@ -235,5 +235,5 @@ fn the_checklist_has_advice_for_each_kind_of_problem() {
     let (listed, missing): (Vec<_>, Vec<_>) = kinds
         .filter_map(|line| line.strip_suffix(','))
         .partition(|kind| page.contains(&format!("\n| `{kind}` ")));
-    assert!(listed.len() > 20 && missing.is_empty(), "{missing:?}");
+    assert!(listed.len() == quorate::ProblemKind::ALL.len() && missing.is_empty(), "{missing:?}");
 }

@@ -76,10 +76,19 @@ async fn seats_survive_a_killed_leader_a_backup_and_a_restore() {
     let mut nodes: Vec<Seats> =
         (0..3).map(|node| Seats::start(&site, node, (node == 1).then_some(&*file))).collect();
     assert_eq!(nodes[0].ask("buy 3 cy").await, "Ok(())");
+    assert_eq!(nodes[0].ask("resume").await, "resumed");
     for node in &mut nodes {
         node.until("seats", |hall, _| {
             hall.contains("sales: [1, 3], invoices: [1, 3]") && !hall.contains("\"di\"")
         })
         .await;
     }
+}
+
+#[tokio::test]
+async fn a_program_that_does_not_read_the_restore_variable_forms_no_empty_cluster() {
+    let site = Site::new(3);
+    let mut command = Process::command("seats", &site, 0, &SECRET);
+    command.env("QUORATE_RESTORE", "nightly.backup");
+    Process::spawn(command, &site, 0).until_logged("QUORATE_RESTORE, which this program does not pass").await;
 }

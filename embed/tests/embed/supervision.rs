@@ -169,7 +169,7 @@ async fn a_state_that_cannot_be_serialized_is_reported_until_it_is_corrected() {
     let node = open(&dir, Person::default()).await.unwrap();
     for (age, cause) in [(70, "UNIX_EPOCH"), (13, "unlucky")] {
         node.propose(age).await.unwrap();
-        until(async || has_problem(&node, ProblemKind::Unwritable).await).await;
+        until(async || has_problem(&node, ProblemKind::Application).await).await;
         node.raft().snapshot().await.unwrap_err();
 
         let problem = node.status().await.problem.unwrap();

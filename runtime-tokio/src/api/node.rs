@@ -1,6 +1,6 @@
 //! [`Node`]: the application's handle to a running replica.
 
-use std::{fmt, marker::PhantomData, sync::Arc};
+use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
 
 use quorate_core::{
     ChangeOp, Frozen, GroupId, Index, LogId, MembershipChange, NodeId, Outcome, Reclaimed, Snapshot,
@@ -324,8 +324,15 @@ impl<S: StateMachine> Node<S> {
     /// If the node has stopped.
     pub async fn status(&self) -> Result<NodeStatus, Stopped> {
         let shared = self.shared();
-        let DriverStatus { raft, live_peers: answering, .. } = shared.driver_status().await?;
-        Ok(NodeStatus { raft, answering, counts: shared.counters.load() })
+        let DriverStatus { raft, live_peers: answering, has_damaged_snapshot, .. } =
+            shared.driver_status().await?;
+        Ok(NodeStatus { raft, answering, has_damaged_snapshot, counts: shared.counters.load() })
+    }
+
+    /// Pings every other member over the transport, and returns those that answer within `limit`, sorted. Unlike
+    /// [`NodeStatus::answering`], this also works on a follower.
+    pub fn reachable_peers(&self, limit: Duration) -> BoxFuture<Vec<NodeId>> {
+        Box::pin(self.shared().clone().reachable_peers(limit))
     }
 
     /// Returns a watch channel with the current term, leader and role. A node that has stopped is a follower

@@ -349,6 +349,7 @@ impl Driver {
             let status = DriverStatus {
                 raft: self.raft.status(),
                 live_peers: self.live_peers(),
+                has_damaged_snapshot: self.snapshots.is_damaged(),
                 apply: self.queues.jobs.len(),
             };
             let _gone = request.send(status);

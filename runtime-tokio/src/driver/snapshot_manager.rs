@@ -403,12 +403,13 @@ impl SnapshotManager {
         }
 
         // A disk that is nearly full holds less log for peers that lag (decision 58).
-        if let Some(limit) = self.guard.get().and_then(|guard| guard.max_held_bytes()) {
+        let is_transferring = self.compaction.is_holding_log();
+        if let Some(limit) = self.guard.get().and_then(|guard| guard.max_held_bytes(is_transferring)) {
             rules.hold_bytes = rules.hold_bytes.min(limit);
         }
 
         match &self.markers {
-            Some(markers) if self.compaction.is_holding_log() => markers.during_transfer(rules),
+            Some(markers) if is_transferring => markers.during_transfer(rules),
             Some(_) | None => rules,
         }
     }
@@ -533,6 +534,10 @@ impl SnapshotManager {
     /// Records that the node has started from before a damaged snapshot.
     pub(super) const fn fell_back(&mut self) {
         self.refresh = true;
+    }
+
+    pub(super) const fn is_damaged(&self) -> bool {
+        self.repairs.is_damaged()
     }
 
     pub(super) fn scrubbed(&mut self) {

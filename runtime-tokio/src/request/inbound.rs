@@ -75,6 +75,10 @@ impl GroupHandle for Shared {
                 return Ok(Bytes::new());
             }
 
+            if request == Kind::Ping.head()[..] {
+                return Ok(Bytes::new());
+            }
+
             // Every other request is a proposal.
             let ForwardedProposal { ticket, command, trace } = match ForwardedProposal::decode(request) {
                 Ok(proposal) => proposal,

@@ -75,6 +75,7 @@ impl AsRef<[u8]> for PendingProposal {
 
 /// The driver's reply to a status request.
 pub(crate) struct DriverStatus {
+    pub(crate) has_damaged_snapshot: bool,
     pub(crate) raft: Status,
     /// On a leader, the peers that have responded recently.
     pub(crate) live_peers: Vec<NodeId>,

@@ -29,6 +29,7 @@ pub(crate) mod inbox;
 pub(crate) mod large_snapshot;
 pub(crate) mod pending;
 mod permit;
+mod ping;
 mod propose;
 mod published;
 mod read;

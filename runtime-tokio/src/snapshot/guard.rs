@@ -29,7 +29,8 @@ pub trait SnapshotGuard: Send + Sync + 'static {
     }
 
     /// Returns how much log may be held for peers that lag, if the disk is too full for the usual amount (decision 58).
-    fn max_held_bytes(&self) -> Option<u64> {
+    /// With `is_transferring`, one of them is receiving a snapshot, or the log after it.
+    fn max_held_bytes(&self, _is_transferring: bool) -> Option<u64> {
         None
     }
 

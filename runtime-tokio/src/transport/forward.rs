@@ -13,7 +13,7 @@
 //!
 //! Request kind `3` is a report of state hashes; see `divergence`. Kind `4` is a position in the sender's
 //! run history; see [`History`](quorate_core::driver::History). Kind `5` is a report of how well the sender could lead, as
-//! `quorate.v1.Report`. Both have an empty response.
+//! `quorate.v1.Report`. Kind `7` is a ping. All three have an empty response.
 //!
 //! Kind `6` is followed by a [`Ticket`] and a whole request of kind `1` or `2`. The ticket is its issuer, its number, the
 //! oldest number and the term, in 8 bytes each.
@@ -41,6 +41,8 @@ pub(crate) enum Kind {
     Fitness = 5,
     /// A proposal that must be appended at most once.
     Ticketed = 6,
+    /// Asks only for a response.
+    Ping = 7,
 }
 
 impl Kind {
@@ -123,7 +125,7 @@ pub(crate) fn decode_request(mut request: Bytes) -> Result<(Bytes, Option<TraceC
     }
     if kind != Kind::ProposeTraced as u8 {
         // The other kinds are dispatched before this point.
-        return Err(DecodeError::Kind(kind, "1 to 6"));
+        return Err(DecodeError::Kind(kind, "1 to 7"));
     }
 
     let trace = request.first_chunk().ok_or(DecodeError::Short)?;

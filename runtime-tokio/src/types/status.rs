@@ -66,6 +66,8 @@ pub struct NodeStatus {
     pub raft: Status,
     /// On a leader, the peers that responded within the last election timeout. Empty in a quiescent group.
     pub answering: Vec<NodeId>,
+    /// Whether its snapshot is damaged, and has not been replaced yet.
+    pub has_damaged_snapshot: bool,
     /// Counters since the node started.
     pub counts: Counts,
 }

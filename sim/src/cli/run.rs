@@ -22,6 +22,7 @@ const EMBED_WORKLOADS: &[&str] = &[
     "learner",
     "divergence",
     "restore",
+    "timelines",
     "rollback",
     "lasting",
     "service",

@@ -38,6 +38,7 @@ impl Stack {
                     | "divergence"
                     | "lasting"
                     | "restore"
+                    | "timelines"
                     | "rollback"
                     | "service"
                     | "timers"

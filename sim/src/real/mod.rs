@@ -36,7 +36,7 @@ pub(crate) fn run(options: &Options, custom: &Custom, trace: Trace) -> (Result<R
             None,
             Some(
                 "formation" | "upgrade" | "learner" | "divergence" | "restore" | "rollback" | "lasting"
-                | "archive",
+                | "timelines" | "archive",
             ),
         ) => {
             return formation::run(options, trace);

@@ -7,9 +7,9 @@ use quorate_coord::{
     pb::{
         authpb::Permission,
         command::{
-            AuthChange, AuthEnable, Author, Command as Wire, ForcedRecovery, LeaseRenewal, MemberRecord,
-            MembersChange, MembershipWish, RaftMembers, Secret, Tick, UserAdd, UserPassword, WishEnded,
-            auth_change::Change as Access, command::Op, members_change::Change as Known,
+            AuthChange, AuthEnable, Author, Beginning, Command as Wire, ForcedRecovery, LeaseRenewal,
+            MemberRecord, MembersChange, MembershipWish, RaftMembers, Secret, Tick, UserAdd, UserPassword,
+            WishEnded, auth_change::Change as Access, command::Op, members_change::Change as Known,
         },
         etcdserverpb::{
             AlarmRequest, AuthDisableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
@@ -211,7 +211,7 @@ fn members(random: &mut Random) -> MembersChange {
         client_urls: Vec::new(),
         format,
     };
-    let change = match random.below(8) {
+    let change = match random.below(9) {
         0 => Known::Raft(RaftMembers { index: 1, voters: vec![1, 2, 3], learners: vec![4], next_id: 5 }),
         1 => Known::Record(record(OLDEST_VERSION)),
         2 => Known::Hearsay(record(0)),
@@ -221,6 +221,7 @@ fn members(random: &mut Random) -> MembersChange {
             let kind = random.below(6) as i32;
             Known::Wish(MembershipWish { number: 0, kind, id, peer_urls: url() })
         }
+        7 => Known::Resume(true),
         _ => Known::Refused(WishEnded { number: random.below(3), ..WishEnded::default() }),
     };
     MembersChange {
@@ -228,6 +229,7 @@ fn members(random: &mut Random) -> MembersChange {
         term: random.below(3),
         change: Some(change),
         protocol: OLDEST_VERSION,
+        beginning: (random.below(2) == 0).then(|| Beginning { requested_at: 1, now: random.below(1_000) }),
     }
 }
 

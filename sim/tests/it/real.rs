@@ -104,6 +104,12 @@ fn restores_are_reproducible_and_reach_their_paths() {
 }
 
 #[test]
+fn timelines_are_reproducible_and_reach_their_paths() {
+    let counts = ["nodes recovered", "stops for another cluster", "test copies that served"];
+    check_workload("timelines", Options::new(0), 4, counts);
+}
+
+#[test]
 fn the_service_is_reproducible_and_reaches_its_paths() {
     let counts = [
         "gaps of slow subscribers",

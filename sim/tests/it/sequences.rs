@@ -18,16 +18,16 @@ use commands::{Pair, snapshot};
 
 /// What a hundred sequences each have led to.
 const EXPECTED: [u64; 10] = [
-    0xb4a537f09f9dad32,
-    0x87119c0050c05a2d,
-    0xc7bf1e88504d0b44,
-    0x76184c3ce4fd8d16,
-    0xee8a550dbcac0e85,
-    0xa5cf4fe470e51c01,
-    0x2690da542250dd27,
-    0xb7d85c8f6f864b6a,
-    0xfea651d30f281251,
-    0x20229308545d6ad4,
+    0x20592bfc364d0b0c,
+    0xc8f92df2dce74615,
+    0xba3713915ecf578b,
+    0xee30085aa2ec8f57,
+    0x0be14dada8243a0d,
+    0x81cea48dc81a7b6e,
+    0x156a01caa22c45d3,
+    0x9e9364d2f1beddd7,
+    0xb11fc5d6cd26b5b1,
+    0xec16f6b30eaebe82,
 ];
 
 #[test]

@@ -421,12 +421,15 @@ impl Group {
         let mut kept = self.published.iter().rev().filter(sure).map(|(at, _)| *at);
         let Some(newest) = kept.next() else { return Vec::new() };
         if newest.0 < self.base.index {
-            // The log depends on one of the snapshots that are not known to belong to it, and that one counts as kept.
+            // The log depends on one of the snapshots that are not known to belong to it.
             let is_covered = self.newest().is_some_and(|index| index >= self.base.index);
-            let older = std::iter::once(newest).chain(kept).skip(keep.saturating_sub(1));
+            let older = std::iter::once(newest).chain(kept);
             return if is_covered { older.collect() } else { Vec::new() };
         }
-        let oldest = kept.take(keep.saturating_sub(1)).last().unwrap_or(newest);
+
+        // Neither this node nor a peer could catch up from a snapshot that the log no longer reaches.
+        let reached = kept.take_while(|at| at.0 >= self.base.index);
+        let oldest = reached.take(keep.saturating_sub(1)).last().unwrap_or(newest);
         // Later snapshots may be about to be installed. An earlier damaged one is useless, and would make
         // `list` fail.
         let useless = |(at, found): &(&(Index, Term), &Published)| {
@@ -517,7 +520,8 @@ mod tests {
         assert_eq!(goes(7, &[(5, Taken), (8, Received), (9, Received)], 1), [5]);
         assert_eq!(goes(7, &[(5, Taken)], 1), []);
         // A leader that fetches its snapshots keeps some entries before each.
-        assert_eq!(goes(7, &[(3, Received), (5, Received), (8, Received)], 2), [3]);
+        assert_eq!(goes(7, &[(3, Received), (5, Received), (8, Received)], 2), [5, 3]);
+        assert_eq!(goes(8, &[(5, Taken), (8, Taken)], 2), [5]);
         assert_eq!(goes(8, &[(5, Taken), (8, Received), (9, Received)], 1), [5]);
     }
 
@@ -533,10 +537,10 @@ mod tests {
             group.replaced(2).into_iter().map(|(index, _)| index.0).collect::<Vec<_>>()
         };
         assert_eq!(gone(5, &[3]), [2, 3]);
-        assert_eq!(gone(5, &[5]), [2, 5]);
+        assert_eq!(gone(5, &[5]), [2, 3, 5]);
         assert_eq!(gone(5, &[2, 3, 5]), [2, 3, 5]);
         // The damaged newest snapshot stays, to be reported. The log may need the earlier ones.
-        assert_eq!(gone(5, &[9]), [2]);
+        assert_eq!(gone(5, &[9]), [2, 3]);
         assert_eq!(gone(7, &[9]), []);
     }
 }

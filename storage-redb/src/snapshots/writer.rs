@@ -166,7 +166,7 @@ impl RedbSnapshotWriter {
     /// stop every group.
     fn check_room(&mut self, more: u64) -> Result<(), Error> {
         // A small snapshot needs less headroom, so that it can fit on a small disk.
-        let spare = self.announced.map_or(SPARE, |(bytes, _)| bytes.min(SPARE));
+        let spare = self.announced.map_or(self.staged().saturating_add(more), |(bytes, _)| bytes).min(SPARE);
         let wanted = more.saturating_add(spare);
         if self.catalog.directory.free().is_none_or(|free| free >= wanted) {
             return Ok(());

@@ -1,11 +1,8 @@
 //! `quorate recover --force-single`: recovery after a permanent loss of quorum.
 
-use std::{
-    io::{self, Write as _},
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
-use quorate::{Error, backup::Recovery};
+use quorate::{Error, admin::ServerData};
 use quorate_coord_api::pb::command::ForcedRecovery;
 use quorate_coord_machine::Command;
 use quorate_coord_server::node::cluster_id;
@@ -25,27 +22,25 @@ them instead: that loses nothing.
     with the newest log: run `quorate inspect` on each, and compare the last
     entry's term first, then its index.
   - Unacknowledged writes in this node's log may be COMMITTED.
-  - All other nodes of the old cluster must be destroyed. The new cluster id
-    isolates them from this node, but if a majority of them comes back, they
-    serve clients on their own.
-  - The revisions of lost writes are issued again, so fencing tokens can go
-    backwards and watches can miss changes. To prevent that, start the node where
-    clients can't reach it, take a backup, stop the node, empty its directory,
-    and restore the backup there with --bump-revision and --mark-compacted.
-  - Copy the directory first. Recovery can't be undone.
+  - From a damaged directory it takes what is intact, and says what is not.
+
+Then start the node as usual, and the others with empty directories. It waits while
+the old cluster has a quorum, and old nodes that return later stop. Revisions
+continue above those of the lost writes, and locks are released.
+
+The node's files are kept in DIR/before-recovery-1. Until the new cluster has
+served, `quorate cluster recover --undo DIR` puts them back.
 
 The node must be stopped. The recovery is recorded in the log; `quorate inspect`
 shows the record, and backups include it.
 
 Examples:
   quorate inspect node-3/store                     show the last log entry
-  cp -a node-3/store node-3/store.before
   quorate recover --force-single node-3/store      asks for confirmation
   quorate recover --force-single --yes --json node-3/store | jq -r .cluster";
 
-const REVISIONS: &str = "WARNING: revisions of lost writes will be issued again, so fencing tokens can go \
-    backwards. To prevent that, back this node up before clients reach it, and restore with --bump-revision and \
-    --mark-compacted.";
+pub(crate) const SERVER_DATA: ServerData =
+    ServerData { record: |forced| Command::Recovered(record(forced)).encode().to_vec() };
 
 /// `quorate recover`.
 #[derive(Debug, clap::Args)]
@@ -68,20 +63,12 @@ pub(crate) struct Args {
 /// Prints the warnings, asks for confirmation, and recovers the node.
 pub(crate) fn run(args: &Args) -> Result {
     let Args { dir, force_single: _, yes, json } = args;
-    let recovery = Recovery::inspect(dir)?;
-    write(&format!("{}: {recovery}\n", escape_path(dir)))?;
-    if !recovery.is_application() {
-        write(&format!("{REVISIONS}\n"))?;
-    }
-    if !yes {
-        quorate::admin::confirm().map_err(Failure::new)?;
-    }
-    let forced = recovery.force_single_with(|forced| Command::Recovered(record(forced)).encode().to_vec());
-    let forced = forced.map_err(|error| match error {
+    let recovered = quorate::admin::recover(dir, *yes, Some(SERVER_DATA));
+    let (forced, is_application) = recovered.map_err(|error| match error {
         Error::Unknown(why) => Failure::unknown(why),
         error => error.into(),
     })?;
-    print_result(dir, &forced, *json, recovery.is_application())
+    print_result(dir, &forced, *json, is_application)
 }
 
 fn record(forced: &Forced) -> ForcedRecovery {
@@ -98,14 +85,6 @@ fn record(forced: &Forced) -> ForcedRecovery {
         last_term: last_before.term.0,
         last_index: last_before.index.0,
     }
-}
-
-/// Writes to stderr, because stdout is reserved for the result.
-fn write(text: &str) -> Result {
-    let mut err = io::stderr().lock();
-    let written = err.write_all(text.as_bytes()).and_then(|()| err.flush());
-    // A user who can't see the warning has not consented.
-    written.map_err(|error| Failure::new(format!("nothing was changed: can't print the warning: {error}")))
 }
 
 fn print_result(dir: &Path, forced: &Forced, json: bool, is_application: bool) -> Result {

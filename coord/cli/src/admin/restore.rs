@@ -11,7 +11,7 @@ use std::{
 use clap::builder::{PathBufValueParser, TypedValueParser as _};
 use quorate::{
     archive::{Archive, Moment, is_key, is_url},
-    backup::write_archive,
+    backup::{note_restore, write_archive},
 };
 use quorate_coord_machine::Machine;
 use quorate_coord_server::node::{Settings, cluster_id, settings::Setting, values};
@@ -39,16 +39,18 @@ archive does not cover exactly that moment, nothing is restored.
 
 Without --id, the result is the single voter of a new cluster. Start it with its
 usual command, and the other nodes with empty directories: they join it. So do nodes
-that were restored from the same source with the same flags and have accepted no
-write. With manual configuration, run this once for each node, with the same source,
+that were restored at the same time, from the same source with the same flags. With
+manual configuration, run this once for each node, with the same source,
 cluster id and --bump-revision; then start them without --bootstrap. Nodes restored
 from different sources or with different bumps refuse each other.
 
-If the old cluster accepted writes after the source was saved, and its clients will
-use the new one, use --bump-revision and --mark-compacted. Without them, revisions
-are issued again: fencing tokens go backwards and etcd clients' watches miss
-changes. The bump must exceed the number of lost writes; 1000000000 covers a week at
-1,600 writes per second. Keys keep their revisions, but their history is dropped.
+The node waits while the old cluster has a quorum, and old nodes that return later
+stop. Revisions continue above all that the old cluster can have issued, so a watch
+that has seen lost writes fails as compacted. Locks are released, leases run out,
+and no new lease is granted for a minute.
+
+etcd's data keeps its revision and its leases. If etcd has accepted writes since it
+was saved, use --bump-revision and --mark-compacted, as with etcdutl.
 
 The new cluster needs an id that was never used, because nodes of the old cluster
 may still be running with data that the backup lacks. Certificates are bound to a
@@ -62,21 +64,14 @@ Examples:
   quorate restore etcd.db --data ./data    import an etcd snapshot
   quorate restore /var/lib/etcd --data /var/lib/quorate
                                            import a stopped etcd member
-  quorate restore coord.backup --config node-1/node.toml \\
-      --bump-revision 1000000000 --mark-compacted
+  quorate restore coord.backup --config node-1/node.toml
   quorate restore s3://backups/coord --until '5m ago' --data /var/lib/quorate \\
-      --archive-key-file archive.key --bump-revision 1000000000 --mark-compacted
+      --archive-key-file archive.key
   quorate restore coord.backup --data ./alone
                                            a one-node copy, with history
   quorate restore coord.backup --id 1 --data ./n1 --cluster 00c0ffee00c0ffee \\
       --listen-peer 10.0.0.1:2380 --peer 2=10.0.0.2:2380 --peer 3=10.0.0.3:2380 \\
-      --ca ca.pem --cert n1.pem --key n1.key \\
-      --bump-revision 1000000000 --mark-compacted";
-
-const NO_BUMP: &str = "warning: restored without --bump-revision and --mark-compacted: revisions issued \
-    after the backup will be issued again, so fencing tokens can go backwards and watches can miss changes. \
-    If clients of the old cluster will use this one, restore again into an empty directory with \
-    `--bump-revision 1000000000 --mark-compacted` before starting it";
+      --ca ca.pem --cert n1.pem --key n1.key";
 
 /// `quorate restore`.
 #[derive(Debug, clap::Args)]
@@ -94,7 +89,7 @@ pub(crate) struct Args {
     /// The id of the cluster to restore, if the archive has several
     #[arg(long, value_name = "HEX")]
     from_cluster: Option<String>,
-    /// Add N to the backup's revision, so that clients never see it decrease
+    /// Raise the revision by at least N
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     bump_revision: u64,
     /// Compact at the bumped revision, so that old watches fail; required with --bump-revision
@@ -154,6 +149,7 @@ impl Target {
     /// A node that is started without an id becomes the only voter, as node 1.
     fn new(flags: SettingFlags) -> Result<Self> {
         let mut sources = flags.sources()?;
+        ["restore", "resume", "join_only"].into_iter().for_each(|field| sources.remove(field));
         let (has_id, minted) = (sources.has("id"), !sources.has("cluster"));
         let is_automatic = !has_id && sources.has("advertise");
         if !has_id {
@@ -295,8 +291,8 @@ pub(crate) fn run(args: Args) -> Result {
     if !is_import {
         check_cluster(&target, &machine, origin.header(&voters).identity)?;
     }
-    let revision = machine.revision();
     if mark_compacted && machine.bump_revision(bump_revision).is_none() {
+        let revision = machine.revision();
         return Err(Failure::new(format!(
             "--bump-revision {bump_revision} would raise revision {revision} above 2^62: nothing was changed. \
              Use a smaller bump"
@@ -315,8 +311,8 @@ pub(crate) fn run(args: Args) -> Result {
     let identity = Identity { cluster: target.cluster.into(), node: NodeId(target.id) };
     let store = RedbStore::restore(target.data(), identity, GroupId::default(), voters, &mut state);
     store.and_then(RedbStore::close).context(target.data().display())?;
-    if !is_import && !mark_compacted {
-        let _closed = writeln!(io::stderr(), "{NO_BUMP}");
+    if !target.is_manual {
+        note_restore(target.data(), target.cluster, identity.node).context(target.data().display())?;
     }
     if machine.bytes() > target.settings.quota() {
         let _closed = writeln!(

@@ -12,7 +12,7 @@ pub(crate) type Answer = (Endpoint, Asked<Report>);
 /// Returns the status at each given endpoint, or of each cluster member if `cluster` is set.
 pub(crate) async fn statuses(client: &Client, cluster: bool) -> Result<Vec<Answer>> {
     if !cluster {
-        return Ok(ask_all(&clients(client, client.endpoints())?, &ReportRequest).await);
+        return Ok(ask_all(&clients(client, client.endpoints())?, &ReportRequest::Brief).await);
     }
     let list = members(client).await?;
     let (located, _given) = locate(client, &list).await?;
@@ -35,7 +35,7 @@ pub(crate) async fn locate(
             all.push(endpoint);
         }
     }
-    let mut answers = ask_all(&clients(client, all)?, &ReportRequest).await;
+    let mut answers = ask_all(&clients(client, all)?, &ReportRequest::Brief).await;
     let cluster = list.header.map_or(0, |header| header.cluster_id);
     let find = |member: &Member| {
         let check = |(at, answer): &Answer| {

@@ -1,10 +1,11 @@
 //! A `Status` call that keeps what quorate adds to etcd's response.
 
+use std::time::Duration;
+
 use quorate_coord_api::pb::etcdserverpb::{StatusRequest, StatusResponse};
 use quorate_coord_client::Call;
 use quorate_coord_server::{
-    contacts,
-    doctor::{BackupState, MessageSpace, read_release},
+    doctor::{Diagnosis, read_release},
     expiry::{Expiries, Purpose},
 };
 use tonic::{Request, Response, Status, transport::Channel};
@@ -13,11 +14,8 @@ use tonic::{Request, Response, Status, transport::Channel};
 #[derive(Clone, Default)]
 pub(crate) struct Report {
     pub(super) status: StatusResponse,
-    pub(super) contacts: Option<Vec<u64>>,
     pub(super) release: Option<String>,
-    pub(super) message_space: Option<MessageSpace>,
-    pub(super) backups: Option<BackupState>,
-    pub(super) archive: Option<BackupState>,
+    pub(super) diagnosis: Option<Diagnosis>,
     pub(super) expiries: Vec<(Purpose, i64)>,
 }
 
@@ -34,15 +32,19 @@ impl Report {
         self.status.leader == self.sender()
     }
 
-    /// Returns `None` if the node does not report its contacts, or is member `id` itself.
+    /// Returns `None` if the node has sent no diagnosis, or is member `id` itself.
     pub(super) fn hears_from(&self, id: u64) -> Option<bool> {
-        Some(self.contacts.as_ref().filter(|_| id != self.sender())?.contains(&id))
+        Some(self.diagnosis.as_ref().filter(|_| id != self.sender())?.reaches.contains(&id))
     }
 }
 
 /// A `Status` request that also returns what the node reports in the response's metadata.
-#[derive(Clone)]
-pub(super) struct ReportRequest;
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum ReportRequest {
+    Brief,
+    /// Also asks for the node's problems, and has it ping its peers within this timeout.
+    Diagnosis(Duration),
+}
 
 impl Call for ReportRequest {
     type Answer = Report;
@@ -51,22 +53,15 @@ impl Call for ReportRequest {
         true
     }
 
-    async fn send(channel: Channel, request: Request<Self>) -> Result<Response<Report>, Status> {
-        let response = StatusRequest::send(channel, request.map(|Self| StatusRequest {})).await?;
-        let contacts = contacts::read(response.metadata());
-        let message_space = MessageSpace::read(response.metadata());
-        let backups = BackupState::read(BackupState::SCHEDULE, response.metadata());
-        let archive = BackupState::read(BackupState::ARCHIVE, response.metadata());
+    async fn send(channel: Channel, mut request: Request<Self>) -> Result<Response<Report>, Status> {
+        if let Self::Diagnosis(timeout) = *request.get_ref() {
+            Diagnosis::request(request.metadata_mut(), timeout);
+        }
+
+        let response = StatusRequest::send(channel, request.map(|_| StatusRequest {})).await?;
+        let diagnosis = Diagnosis::read(response.metadata());
         let expiries = Expiries::read(response.metadata());
         let release = read_release(response.metadata());
-        Ok(response.map(|status| Report {
-            status,
-            contacts,
-            release,
-            message_space,
-            backups,
-            archive,
-            expiries,
-        }))
+        Ok(response.map(|status| Report { status, release, diagnosis, expiries }))
     }
 }

@@ -82,7 +82,7 @@ pub(super) fn apply(
             .push(format!("a member has one peer address: using {advertise}, and listening on {listen}"));
     }
     node.peers = members.into_values().filter_map(|addresses| addresses.into_iter().next()).collect();
-    (node.advertise, node.listen_peer, node.launch.join_only) = (Some(advertise), Some(listen), join_only);
+    (node.advertise, node.listen_peer, node.join_only) = (Some(advertise), Some(listen), join_only);
     Ok(())
 }
 

@@ -96,7 +96,7 @@ fn each_member_gets_one_peer_address() {
         (Some("https://b:1"), "10.0.0.2:1".parse().ok())
     );
     assert_eq!(found.peers, ["quic://a:1", "https://b:1"]);
-    assert!(found.launch.has_secret_variable && found.launch.join_only);
+    assert!(found.launch.has_secret_variable && found.join_only);
     assert_eq!(planned("--initial-advertise-peer-urls http://a:1").unwrap().advertise, None);
 }
 

@@ -32,7 +32,7 @@ impl Machine {
         needs_reply: bool,
     ) -> Result<Response, KvError> {
         if command.expires_streams {
-            self.alarms.admit(&Command::Txn(TxnRequest::default()))?;
+            self.admit(&Command::Txn(TxnRequest::default()))?;
             self.messaging.streams.expire(command.time_ms, &mut self.garbage);
             if self.rules().keeps_idempotency_keys() {
                 self.messaging.streams.expire_keys(command.time_ms);
@@ -58,15 +58,16 @@ impl Machine {
         let request = command.request.unwrap_or_default();
         let keys = request.keys.clone().unwrap_or_default();
         self.authorize(author, &keys)?;
-        self.alarms.admit(&Command::Txn(keys.clone()))?;
+        self.admit(&Command::Txn(keys.clone()))?;
         let path = Path::find(&self.store, &self.leases, &keys)?;
         let mut response = ExecuteResponse { succeeded: path.succeeded(), ..ExecuteResponse::default() };
         if path.succeeded() {
             // A single operation that fails has changed nothing.
             let may_abort = !request.independent || request.refuse_whole;
             let before = (may_abort && request.operations.len() > 1).then(|| self.messaging.clone());
-            let at = Moment { clock: self.now(), rules: self.rules() };
+            let at = Moment { rules: self.rules(), ..self.moment() };
             let mut scope = Scope::new(&self.auth, author, at, command.time_ms);
+            scope.is_disk_full = self.is_disk_full();
             if command.allowance_bytes > 0 {
                 scope.allowance_bytes = command.allowance_bytes;
             }
@@ -103,7 +104,7 @@ impl Machine {
 
     /// Returns the moment of a read. Only stored entries have other rules.
     pub(crate) const fn moment(&self) -> Moment {
-        Moment { clock: self.now(), rules: Rules::CURRENT }
+        Moment { clock: self.now(), rules: Rules::CURRENT, floor: self.timeline().floor }
     }
 }
 

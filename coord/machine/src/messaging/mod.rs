@@ -33,6 +33,10 @@ pub(super) struct Messaging {
 }
 
 impl Messaging {
+    pub(super) fn skip_sequences_to(&mut self, floor: u64) {
+        self.queues.skip_sequences_to(floor);
+    }
+
     /// Returns what counts against the message quota.
     pub(super) const fn bytes(&self) -> u64 {
         self.queues.bytes() + self.streams.bytes()

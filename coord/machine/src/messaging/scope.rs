@@ -45,6 +45,8 @@ pub(crate) struct Moment {
     /// The replicated clock.
     pub(crate) clock: u64,
     pub(crate) rules: crate::legacy::Rules,
+    /// The [floor](quorate::members::Timeline::floor) of the timeline.
+    pub(crate) floor: u64,
 }
 
 /// The circumstances of one request. They are equal on all replicas.
@@ -61,6 +63,8 @@ pub(crate) struct Scope<'a> {
     pub(crate) time_ms: u64,
     /// What is left of the message quota.
     pub(super) free_bytes: u64,
+    /// Whether a voter's disk is full.
+    pub(super) is_disk_full: bool,
     /// The limit on `response_bytes`.
     pub(super) max_bytes: u64,
     /// From this size of the response on, a receive, read or claim returns only one item.
@@ -82,6 +86,7 @@ impl<'a> Scope<'a> {
             at,
             time_ms,
             free_bytes: u64::MAX,
+            is_disk_full: false,
             max_bytes: MAX_RESPONSE_BYTES,
             allowance_bytes: u64::MAX,
             response_bytes: Cell::new(0),
@@ -123,6 +128,11 @@ impl<'a> Scope<'a> {
 
     /// Checks that the quota allows `bytes` more. Operations that drain a backlog must not call this.
     pub(crate) fn reserve(&self, bytes: u64) -> Result<(), Failure> {
+        if self.is_disk_full && bytes > 0 {
+            return Err(
+                Code::NoSpace.with("a member's disk is full: consume or trim messages, or enlarge the disk")
+            );
+        }
         if bytes <= self.free_bytes {
             return Ok(());
         }

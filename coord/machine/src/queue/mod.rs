@@ -121,6 +121,10 @@ impl Queues {
         self.bytes
     }
 
+    pub(super) fn skip_sequences_to(&mut self, floor: u64) {
+        self.last_sequence = self.last_sequence.max(floor);
+    }
+
     pub(super) const fn last_sequence(&self) -> u64 {
         self.last_sequence
     }

@@ -4,11 +4,14 @@ mod compaction;
 mod events;
 mod history;
 mod import;
+mod jumps;
 mod record;
 mod separator;
 mod versions;
 
 use std::iter;
+
+use quorate_coord_api::pb::command::RevisionJump;
 
 use super::{
     error::KvError,
@@ -38,6 +41,8 @@ pub(super) struct Store {
     keys: KeyTree,
     revision: i64,
     compacted: i64,
+    /// The revisions that restores have skipped, oldest first.
+    jumps: Vec<RevisionJump>,
     /// The sweep cursor: from this key on, compacted versions may still be in memory.
     unswept: Option<Separator>,
     usage: Usage,
@@ -60,7 +65,7 @@ impl PartialEq for Store {
         let state = |store: &Self| {
             let mut store = store.clone();
             store.sweep_all();
-            (store.revision, store.compacted, store.usage, store.keys)
+            (store.revision, store.compacted, store.jumps, store.usage, store.keys)
         };
         state(self) == state(other)
     }
@@ -78,7 +83,7 @@ impl Store {
     pub(super) fn at_revision(revision: i64, compacted: i64) -> Self {
         let recent = Recent::after(revision);
         let (keys, usage) = (BTree::default(), Usage::default());
-        Self { keys, revision, compacted, unswept: None, usage, next_order: 0, recent }
+        Self { keys, revision, compacted, jumps: Vec::new(), unswept: None, usage, next_order: 0, recent }
     }
 
     /// Adds a key that the store does not have.
@@ -128,11 +133,11 @@ impl Store {
         self.next_order = 0;
     }
 
-    /// Checks that `revision` is neither compacted nor in the future.
-    pub(super) const fn readable(&self, revision: i64) -> Result<(), KvError> {
+    /// Checks that `revision` is neither compacted, skipped nor in the future.
+    pub(super) fn readable(&self, revision: i64) -> Result<(), KvError> {
         if revision > self.revision {
             Err(KvError::FutureRevision)
-        } else if revision < self.compacted {
+        } else if revision < self.compacted || self.jump_over(revision).is_some() {
             Err(KvError::Compacted)
         } else {
             Ok(())

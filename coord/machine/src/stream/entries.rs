@@ -50,7 +50,7 @@ impl Stream {
         if let Some(id) = key.as_ref().and_then(|key| self.keys.find(key)) {
             return Ok(Plan::edit(with_id(id), |stream| stream.keys.count_duplicate()));
         }
-        let id = self.next_id(append, scope.time_ms)?;
+        let id = self.next_id(append, scope.time_ms, scope.at.floor)?;
         let payload = Payload::store(&StoredEntry { fields: append.fields.clone() });
         let cut = self.cut(append.trim.as_ref(), Some((id, &payload)), scope)?;
         let key_bytes = key.as_ref().map_or(0, Remembered::bytes);
@@ -82,12 +82,18 @@ impl Stream {
     }
 
     /// Returns the id of a new entry, which is above `last_id` even if the time has gone backwards.
-    fn next_id(&self, append: &Append, time_ms: u64) -> Result<Id, Failure> {
+    fn next_id(&self, append: &Append, time_ms: u64, floor: u64) -> Result<Id, Failure> {
         let exhausted =
             || Code::Limit.with("The stream has exhausted the last possible ID, unable to add more items");
         let lowest = unpack(self.last_id.checked_add(1).ok_or_else(exhausted)?);
+
+        // An earlier timeline has used the milliseconds up to this one's floor, and those of a last id in the future.
+        let time_ms = time_ms.max(floor.div_ceil(1000));
         let ms = append.ms.unwrap_or_else(|| time_ms.max(lowest.ms));
-        let next_sequence = if ms == lowest.ms { lowest.sequence } else { 0 };
+        let is_in_future = append.ms.is_none() && ms > time_ms;
+        let least_sequence = if is_in_future { floor } else { 0 };
+
+        let next_sequence = if ms == lowest.ms { lowest.sequence.max(least_sequence) } else { 0 };
         let sequence = append.sequence.unwrap_or(next_sequence);
         let id = pack(EntryId { ms, sequence });
         if id > self.last_id {

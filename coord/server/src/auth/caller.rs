@@ -23,7 +23,7 @@ use super::{
 use crate::{
     context::{Context, ReadOptions, Recency},
     http::hosts::FOREIGN_HOST,
-    status::{of_proposal, of_request},
+    status::of_request,
 };
 
 /// The headers that carry a token: the first for etcd's gRPC clients, the second for its HTTP gateway.
@@ -276,7 +276,7 @@ impl Context {
             }
             let mut tries = 1;
             loop {
-                let reply = self.node.propose(payload.clone()).await.map_err(|error| of_proposal(&error))?;
+                let reply = self.submit(payload.clone()).await?;
                 // The author was missing or out of date. The command had no effect, so a retry is safe.
                 let unknown = matches!(
                     reply.result,

@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use quorate::{archive, backup::Progress};
 use quorate_coord_api::pb::etcdserverpb::StatusResponse;
 
-use tonic::metadata::{MetadataMap, MetadataValue};
-
-use super::Scrape;
+use super::{Diagnosis, Scrape};
 
 /// The delay between the two status samples.
 pub const PAUSE: Duration = Duration::from_secs(1);
@@ -30,8 +27,6 @@ pub struct Facts {
     pub read: Result<Duration, String>,
     /// The member id and name of each alarm.
     pub alarms: Result<Vec<(u64, &'static str)>, String>,
-    /// The report of the node with the least room, if any has reported.
-    pub message_space: Option<MessageSpace>,
     pub scrapes: Vec<Scrape>,
     pub certificates: Vec<Certificate>,
 }
@@ -44,10 +39,8 @@ pub struct Node {
     pub learner: bool,
     /// The release of quorate that it runs, if that is known.
     pub release: Option<String>,
-    /// The state of its scheduled backups, if it reports any.
-    pub backups: Option<BackupState>,
-    /// The same for its continuous backup.
-    pub archive: Option<BackupState>,
+    /// `None` for etcd, and for a member that was not asked.
+    pub diagnosis: Option<Diagnosis>,
     /// The endpoint at which the member answers, or else its advertised client URL.
     pub endpoint: Option<String>,
     /// Another member that hears from this one.
@@ -68,79 +61,6 @@ pub struct Certificate {
     pub name: String,
     /// The expiry time, in seconds since the Unix epoch.
     pub ends: i64,
-}
-
-/// The size of all queues and streams, and a node's quota for them, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MessageSpace {
-    pub used: u64,
-    pub quota: u64,
-}
-
-impl MessageSpace {
-    /// Response metadata of `Status`, as `USED/QUOTA`.
-    const METADATA: &str = "quorate-message-bytes";
-
-    pub(crate) fn write(self, metadata: &mut MetadataMap) {
-        if let Ok(value) = format!("{}/{}", self.used, self.quota).parse() {
-            metadata.insert(Self::METADATA, value);
-        }
-    }
-
-    /// Returns what a node has reported. etcd reports nothing.
-    pub fn read(metadata: &MetadataMap) -> Option<Self> {
-        let (used, quota) = metadata.get(Self::METADATA)?.to_str().ok()?.split_once('/')?;
-        Some(Self { used: used.parse().ok()?, quota: quota.parse().ok()? })
-    }
-}
-
-/// The state of a node's scheduled backups, or of its archive. Every user may see it, so it omits the error, which names paths.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BackupState {
-    OnSchedule,
-    /// The last attempt has failed, but no backup is overdue yet.
-    Failing,
-    Overdue,
-}
-
-impl BackupState {
-    /// Response metadata of `Status`.
-    pub const SCHEDULE: &str = "quorate-backups";
-    pub const ARCHIVE: &str = "quorate-archive";
-
-    pub(crate) fn of(progress: &Progress) -> Self {
-        Self::new(progress.is_overdue(), progress.error.is_some())
-    }
-
-    pub(crate) const fn of_archive(progress: &archive::Progress) -> Self {
-        Self::new(progress.is_behind, progress.error.is_some())
-    }
-
-    const fn new(is_overdue: bool, has_failed: bool) -> Self {
-        if is_overdue {
-            Self::Overdue
-        } else if has_failed {
-            Self::Failing
-        } else {
-            Self::OnSchedule
-        }
-    }
-
-    pub(crate) fn write(self, key: &'static str, metadata: &mut MetadataMap) {
-        metadata.insert(key, MetadataValue::from_static(self.name()));
-    }
-
-    /// Returns what a node has reported. One without that setting reports nothing.
-    pub fn read(key: &str, metadata: &MetadataMap) -> Option<Self> {
-        let name = metadata.get(key)?.to_str().ok()?;
-        [Self::OnSchedule, Self::Failing, Self::Overdue].into_iter().find(|state| state.name() == name)
-    }
-
-    const fn name(self) -> &'static str {
-        match self {
-            Self::OnSchedule => "on-schedule",
-            Self::Failing => "failing",
-            Self::Overdue => "overdue",
-        }
-    }
+    /// Whether its node reports the expiry in its list of problems.
+    pub is_watched: bool,
 }

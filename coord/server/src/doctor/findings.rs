@@ -9,8 +9,10 @@ use indicatif::HumanBytes;
 use quorate_coord_api::pb::etcdserverpb::StatusResponse;
 use serde_json::{Value, json};
 
-use super::{BackupState, Facts, Node};
-use crate::{expiry, status::STALLED};
+use quorate::cluster::Quorum;
+
+use super::{Diagnosis, Facts, ListedProblem, Node};
+use crate::expiry;
 
 /// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,8 +30,10 @@ pub struct Finding {
     /// The name of the check, for JSON output.
     pub check: &'static str,
     pub what: String,
+    /// The kind of a problem that a node has reported.
+    pub kind: Option<String>,
     /// The suggested remedy.
-    pub advice: &'static str,
+    pub advice: String,
 }
 
 impl Finding {
@@ -39,8 +43,8 @@ impl Finding {
             Level::Note => "note",
             Level::Problem => "problem",
         };
-        let advice = Some(self.advice).filter(|advice| !advice.is_empty());
-        json!({ "level": level, "check": self.check, "what": self.what, "advice": advice })
+        let advice = Some(&self.advice).filter(|advice| !advice.is_empty());
+        json!({ "level": level, "check": self.check, "kind": self.kind, "what": self.what, "advice": advice })
     }
 }
 
@@ -60,6 +64,9 @@ const VERY_SOON: Duration = Duration::from_secs(7 * 86_400);
 /// How many entries a node may lag behind the first sample's commit index.
 const BEHIND: u64 = 100;
 
+const UPGRADE: &str =
+    "Finish the upgrade. The changelog says whether these releases can run beside each other.";
+
 /// Runs all checks.
 pub fn of(facts: &Facts) -> Vec<Finding> {
     let mut found = Found::default();
@@ -70,10 +77,10 @@ pub fn of(facts: &Facts) -> Vec<Finding> {
     releases(facts, &mut found);
     lag(facts, &mut found);
     contents(facts, &mut found);
-    space(facts, &mut found);
-    snapshots(facts, &mut found);
+    listed(facts, &mut found);
+    etcd_space(facts, &mut found);
+    repairs(facts, &mut found);
     backups(facts, &mut found);
-    archives(facts, &mut found);
     disks_and_clocks(facts, &mut found);
     certificates(facts, &mut found);
     found.0
@@ -84,15 +91,33 @@ struct Found(Vec<Finding>);
 
 impl Found {
     fn ok(&mut self, check: &'static str, what: impl Into<String>) {
-        self.0.push(Finding { level: Level::Ok, check, what: what.into(), advice: "" });
+        self.0.push(Finding {
+            level: Level::Ok,
+            check,
+            kind: None,
+            what: what.into(),
+            advice: String::new(),
+        });
     }
 
     fn note(&mut self, check: &'static str, what: impl Into<String>, advice: &'static str) {
-        self.0.push(Finding { level: Level::Note, check, what: what.into(), advice });
+        self.0.push(Finding {
+            level: Level::Note,
+            check,
+            kind: None,
+            what: what.into(),
+            advice: advice.into(),
+        });
     }
 
     fn problem(&mut self, check: &'static str, what: impl Into<String>, advice: &'static str) {
-        self.0.push(Finding { level: Level::Problem, check, what: what.into(), advice });
+        self.0.push(Finding {
+            level: Level::Problem,
+            check,
+            kind: None,
+            what: what.into(),
+            advice: advice.into(),
+        });
     }
 }
 
@@ -108,6 +133,40 @@ fn answering(facts: &Facts) -> impl Iterator<Item = (&Node, &StatusResponse, &St
         [Ok(before), Ok(now)] => Some((node, before, now)),
         _ => None,
     })
+}
+
+fn diagnosed(facts: &Facts) -> impl Iterator<Item = (&Node, &Diagnosis)> {
+    facts.nodes.iter().filter_map(|node| Some((node, node.diagnosis.as_ref()?)))
+}
+
+/// Reports the running voters that cannot reach each other, and says how many may fail.
+fn spare(facts: &Facts, found: &mut Found) -> String {
+    let node = |id| facts.nodes.iter().find(|node| node.id == id);
+    let is_running =
+        |id| node(id).is_some_and(|it| !it.is_cut_off && (it.status[1].is_ok() || it.witness.is_some()));
+    let reaches = |from, to| Some(node(from)?.diagnosis.as_ref()?.reaches.contains(&to));
+
+    let voters: Vec<u64> = facts.nodes.iter().filter(|node| !node.learner).map(|node| node.id).collect();
+    let leader = answering(facts).map(|(_, _, now)| now.leader).find(|leader| *leader != 0);
+    let quorum =
+        |reaches: &dyn Fn(u64, u64) -> bool| Quorum::new([&voters, &[]], leader, is_running, reaches);
+
+    let at_best = quorum(&|from, to| reaches(from, to).unwrap_or(true));
+
+    // Without a leader, `peers` names each member that is cut off.
+    for (a, b) in at_best.cuts().filter(|_| leader.is_some()) {
+        let advice = "Check that UDP gets through between their peer ports, in both directions.";
+        found.problem("peers", format!("members {a} and {b} cannot reach each other"), advice);
+    }
+
+    // A ping shows both directions, so one of two members is enough to tell.
+    let at_worst = quorum(&|from, to| reaches(from, to).or_else(|| reaches(to, from)).unwrap_or(false));
+    let spare = at_best.spare().unwrap_or(0);
+    if at_worst.spare().unwrap_or(0) == spare {
+        format!("{spare} may fail")
+    } else {
+        format!("{spare} may fail if the others reach each other, which was not checked")
+    }
 }
 
 fn reachable(facts: &Facts, found: &mut Found) {
@@ -149,7 +208,7 @@ fn reachable(facts: &Facts, found: &mut Found) {
     let running = connected.filter(|node| node.status[1].is_ok() || node.witness.is_some());
     let (all, here) = (voters.count(), running.count());
     let verb = if answer == here { "answer" } else { "are running" };
-    let spare = here.saturating_sub(all / 2 + 1);
+    let spare = spare(facts, found);
     if let Some(why) = &facts.unlisted {
         found.problem(
             check,
@@ -166,13 +225,9 @@ fn reachable(facts: &Facts, found: &mut Found) {
         found.ok(check, "the only member answers; no failure can be tolerated");
     } else if here == all {
         let who = if all == facts.nodes.len() { "members" } else { "voters" };
-        found.ok(check, format!("all {all} {who} {verb}; {spare} may fail"));
+        found.ok(check, format!("all {all} {who} {verb}; {spare}"));
     } else if here > all / 2 {
-        found.note(
-            check,
-            format!("{here} of {all} voters {verb}, which is a quorum; {spare} more may fail"),
-            "",
-        );
+        found.note(check, format!("{here} of {all} voters {verb}, which is a quorum; {spare}"), "");
     }
     for (endpoint, failure) in &facts.unknown_endpoints {
         match failure {
@@ -214,6 +269,8 @@ fn peers(facts: &Facts, found: &mut Found) {
     if facts.partial || !uses_udp || !could_have_leader || facts.nodes.len() < 2 {
         return;
     }
+    let has_one_release =
+        answering(facts).map(|(node, ..)| &node.release).collect::<BTreeSet<_>>().len() == 1;
     for (node, before, now) in answering(facts) {
         if before.leader != 0 || now.leader != 0 || connections().any(|it| *it == (node.id, true)) {
             continue;
@@ -223,7 +280,7 @@ fn peers(facts: &Facts, found: &mut Found) {
         found.problem(
             "peers",
             format!("{} answers over TCP, but is cut off from its peers, which use UDP{at}", describe(node)),
-            "A firewall probably blocks UDP. Open each member's peer port for UDP (2380 by default), in both directions. If it is open, check the nodes' logs for a wrong address, secret or certificate.",
+            if has_one_release { "A firewall probably blocks UDP. Open each member's peer port for UDP (2380 by default), in both directions. If it is open, check the nodes' logs for a wrong address, secret or certificate." } else { UPGRADE },
         );
     }
 }
@@ -244,7 +301,7 @@ fn releases(facts: &Facts, found: &mut Found) {
     match members.len() {
         0 => {}
         1 => found.ok("release", what),
-        _ => found.note("release", what, "Finish the upgrade, one node at a time and the leader last."),
+        _ => found.note("release", what, UPGRADE),
     }
 }
 
@@ -311,7 +368,7 @@ fn agreement(facts: &Facts, found: &mut Found) {
             "Finish the upgrade.",
         );
     }
-    for (node, _, now) in answering(facts) {
+    for (node, _, now) in answering(facts).filter(|(node, ..)| node.diagnosis.is_none()) {
         for error in &now.errors {
             // Other checks report these.
             if !error.contains("NOSPACE") && !error.contains("CORRUPT") && !error.contains("no leader") {
@@ -335,14 +392,7 @@ fn lag(facts: &Facts, found: &mut Found) {
     let mut fine = true;
     for (node, _, now) in answering(facts) {
         let behind = committed.saturating_sub(now.raft_applied_index);
-        if let Some(why) = now.errors.iter().find_map(|error| error.strip_prefix(STALLED)) {
-            fine = false;
-            found.problem(
-                "lag",
-                format!("{} cannot keep up{why}", describe(node)),
-                "It ends its clients' streams, so that they use other nodes. If this lasts, check its disk or replace it.",
-            );
-        } else if behind > BEHIND {
+        if behind > BEHIND {
             fine = false;
             found.problem(
                 "lag",
@@ -375,22 +425,52 @@ fn contents(facts: &Facts, found: &mut Found) {
     }
 }
 
-fn space(facts: &Facts, found: &mut Found) {
+/// Shows the nodes' own problems, each once with all the members that have it.
+fn listed(facts: &Facts, found: &mut Found) {
+    let mut all: Vec<(&ListedProblem, Vec<String>)> = Vec::new();
+    for (node, diagnosis) in diagnosed(facts) {
+        for problem in &diagnosis.problems {
+            match all.iter_mut().find(|(known, _)| *known == problem) {
+                Some((_, members)) => members.push(node.id.to_string()),
+                None => all.push((problem, vec![node.id.to_string()])),
+            }
+        }
+    }
+
+    if all.is_empty() && diagnosed(facts).next().is_some() {
+        found.ok("status", "no member reports a problem");
+    }
+    for (ListedProblem { kind, what, advice }, members) in all {
+        let who = if members.len() == 1 { "member" } else { "members" };
+        found.0.push(Finding {
+            level: Level::Problem,
+            check: "status",
+            kind: Some(kind.clone()),
+            what: format!("{who} {} ({kind}): {what}", members.join(", ")),
+            advice: format!("{advice}."),
+        });
+    }
+}
+
+/// etcd has no list of problems, so its alarms and its quota are checked here.
+fn etcd_space(facts: &Facts, found: &mut Found) {
+    if diagnosed(facts).next().is_some() {
+        return;
+    }
+
     match &facts.alarms {
+        Ok(alarms) if alarms.is_empty() => found.ok("alarm", "there are no alarms"),
         Ok(alarms) => {
             for (member, alarm) in alarms {
                 found.problem("alarm", format!("alarm {alarm} of member {member}"), match *alarm {
-                    "NOSPACE" => "Delete keys, run `quorate compact` (on etcd, also `quorate defrag --cluster`), then `quorate alarm disarm`.",
-                    "CORRUPT" => "`quorate hash --cluster` shows which member differs. Replace it, then run `quorate alarm disarm`.",
-                    _ => "Clear it with `quorate alarm disarm`.",
+                    "NOSPACE" => "Delete keys, run `quorate compact` and `quorate defrag --cluster`, then `quorate alarm disarm`.",
+                    _ => "`quorate hash --cluster` shows which member differs. Replace it, then run `quorate alarm disarm`.",
                 });
-            }
-            if alarms.is_empty() {
-                found.ok("alarm", "there are no alarms");
             }
         }
         Err(why) => found.note("alarm", format!("can't list alarms: {why}"), ""),
     }
+
     for (node, _, now) in answering(facts) {
         let (used, quota) = (now.db_size, now.db_size_quota);
         if quota > 0 && used > quota / 5 * 4 {
@@ -398,70 +478,36 @@ fn space(facts: &Facts, found: &mut Found) {
             found.problem(
                 "room",
                 format!("{} uses {used} of its {quota} quota", describe(node)),
-                "Writes fail at the quota. Delete keys, and run `quorate compact` (on etcd, also `quorate defrag --cluster`).",
+                "Writes fail at the quota. Delete keys, and run `quorate compact` and `quorate defrag --cluster`.",
             );
         }
     }
-    if let Some(space) = facts.message_space.filter(|space| space.used > space.quota / 5 * 4) {
-        found.problem(
-            "room",
-            format!("queues and streams use {} of their {} quota", HumanBytes(space.used), HumanBytes(space.quota)),
-            "All sends and appends fail at the quota. Find the largest with `quorate queue list` and `quorate stream \
-             list`, drain or trim it, and give it a `limit`. Or raise --quota-message-bytes.",
+}
+
+fn repairs(facts: &Facts, found: &mut Found) {
+    for node in facts.scrapes.iter().filter(|node| node.repairs > 0.0) {
+        found.note(
+            "snapshot",
+            format!("{} has repaired {} damaged snapshot(s) since it started", node.from, node.repairs),
+            "No data was lost. Check the node's disk, and replace it if this happens again.",
         );
     }
 }
 
-fn snapshots(facts: &Facts, found: &mut Found) {
-    for node in &facts.scrapes {
-        if node.damaged {
-            found.problem(
-                "snapshot",
-                format!("{} has a damaged snapshot that is not replaced yet", node.from),
-                "Keep the node running and check its log. A repair needs free disk space or, at startup, a peer.",
-            );
-        }
-        if node.repairs > 0.0 {
-            found.note(
-                "snapshot",
-                format!("{} has repaired {} damaged snapshot(s) since it started", node.from, node.repairs),
-                "No data was lost. Check the node's disk, and replace it if this happens again.",
-            );
-        }
-    }
-}
-
-fn archives(facts: &Facts, found: &mut Found) {
-    let advice = "Read the node's log. Check that the bucket responds and has room, and that all nodes have the same \
-                  --archive, keys and credentials.";
-    let is_expected = facts.nodes.iter().any(|node| node.archive.is_some());
-
-    for node in &facts.nodes {
-        let what = |state| format!("the archive of {} is {state}", describe(node));
-        match node.archive {
-            None if is_expected && node.status[0].is_ok() => {
-                let what =
-                    format!("{} has no archive, so nothing is uploaded while it leads", describe(node));
-                found.problem("archive", what, "Give all nodes the same --archive.");
-            }
-            None => {}
-            Some(BackupState::OnSchedule) => found.ok("archive", what("up to date")),
-            Some(BackupState::Failing) => found.problem("archive", what("failing"), advice),
-            Some(BackupState::Overdue) => found.problem("archive", what("behind"), advice),
-        }
-    }
-}
-
 fn backups(facts: &Facts, found: &mut Found) {
-    let advice =
-        "Read the node's log. Check that its --backup-dir is mounted, responds, is writable and has room.";
-    for node in &facts.nodes {
-        let what = |state| format!("the backups of {} are {state}", describe(node));
-        match node.backups {
-            None => {}
-            Some(BackupState::OnSchedule) => found.ok("backup", what("on schedule")),
-            Some(BackupState::Failing) => found.problem("backup", what("failing"), advice),
-            Some(BackupState::Overdue) => found.problem("backup", what("overdue"), advice),
+    let expects_archive = diagnosed(facts).any(|(_, diagnosis)| diagnosis.has_archive);
+    for (node, diagnosis) in diagnosed(facts) {
+        if expects_archive && !diagnosis.has_archive {
+            let what = format!("{} has no archive, so nothing is uploaded while it leads", describe(node));
+            found.problem("archive", what, "Give all nodes the same --archive.");
+        }
+
+        let is_sound = diagnosis.problems.iter().all(|problem| problem.kind != "Backup");
+        if is_sound && diagnosis.has_backups {
+            found.ok("backup", format!("the backups of {} are on schedule", describe(node)));
+        }
+        if is_sound && diagnosis.has_archive {
+            found.ok("archive", format!("the archive of {} is up to date", describe(node)));
         }
     }
 }
@@ -472,7 +518,7 @@ fn disks_and_clocks(facts: &Facts, found: &mut Found) {
     for (from, commit) in &commits {
         let what = format!("p99 commit latency is about {:.0} ms on the disk of {from}", commit * 1000.0);
         if *commit > STALLED_COMMIT {
-            found.problem(
+            found.note(
                 "disk",
                 what,
                 "Every write waits for the disk, and a stalled leader is deposed. Give the node a dedicated disk.",
@@ -511,7 +557,9 @@ fn certificates(facts: &Facts, found: &mut Found) {
         let what = format!("the {} {}", certificate.name, expiry::describe(left));
         let advice = "Renew it, or remove it from its CA file if it is unused. Nodes reload changed files without a restart.";
         if left <= 0 || left.unsigned_abs() < VERY_SOON.as_secs() {
-            found.problem("certificate", what, advice);
+            if !certificate.is_watched {
+                found.problem("certificate", what, advice);
+            }
         } else if left.unsigned_abs() < SOON.as_secs() {
             found.note("certificate", what, advice);
         }
@@ -549,8 +597,7 @@ mod tests {
             id,
             name: format!("n{id}"),
             learner: false,
-            backups: None,
-            archive: None,
+            diagnosis: Some(Diagnosis { reaches: vec![1, 2, 3], ..Diagnosis::default() }),
             release: Some("1.1.0".into()),
             endpoint: Some(format!("http://n{id}:2379")),
             peer_urls: vec![format!("quic://n{id}:2380")],
@@ -566,7 +613,6 @@ mod tests {
             ..Scrape::default()
         };
         Facts {
-            message_space: None,
             nodes: (1..=3).map(node).collect(),
             partial: false,
             diverged: false,
@@ -576,7 +622,7 @@ mod tests {
             read: Ok(Duration::from_millis(2)),
             alarms: Ok(vec![]),
             scrapes: ["n1:2381", "n2:2381"].map(scrape).into(),
-            certificates: vec![Certificate { name: "n1".into(), ends: i64::MAX / 2 }],
+            certificates: vec![Certificate { name: "n1".into(), ends: i64::MAX / 2, is_watched: false }],
         }
     }
 
@@ -592,7 +638,7 @@ mod tests {
     fn a_member_without_the_archive_is_a_problem() {
         let with = |count: usize| {
             found(|facts| {
-                facts.nodes[..count].iter_mut().for_each(|node| node.archive = Some(BackupState::OnSchedule));
+                facts.nodes[..count].iter_mut().for_each(|node| diagnosis(node).has_archive = true);
             })
         };
         assert_eq!(with(2), [(Level::Problem, "archive")]);
@@ -607,6 +653,45 @@ mod tests {
         };
         assert_eq!(with(212_992), [(Level::Note, "buffers")]);
         assert_eq!(with(4_194_304), []);
+    }
+
+    fn diagnosis(node: &mut Node) -> &mut Diagnosis {
+        node.diagnosis.as_mut().unwrap()
+    }
+
+    fn etcd(facts: &mut Facts) -> &mut Facts {
+        facts.nodes.iter_mut().for_each(|node| node.diagnosis = None);
+        facts
+    }
+
+    fn says(facts: &Facts, text: &str) -> bool {
+        of(facts).iter().any(|finding| finding.what.ends_with(text))
+    }
+
+    #[test]
+    fn a_problem_of_several_members_is_shown_once() {
+        let mut facts = healthy();
+        let problem =
+            ListedProblem { kind: "Space".into(), what: "it is full".into(), advice: "Delete".into() };
+        facts.nodes[1..].iter_mut().for_each(|node| diagnosis(node).problems.push(problem.clone()));
+        assert!(
+            says(&facts, "members 2, 3 (Space): it is full") && !says(&facts, "no member reports a problem")
+        );
+    }
+
+    #[test]
+    fn a_member_may_fail_only_if_the_others_reach_each_other() {
+        assert!(says(&healthy(), "answer; 1 may fail"));
+        assert!(says(
+            etcd(&mut healthy()),
+            "1 may fail if the others reach each other, which was not checked"
+        ));
+
+        let mut facts = healthy();
+        diagnosis(&mut facts.nodes[1]).reaches = vec![1];
+        assert!(
+            says(&facts, "answer; 0 may fail") && says(&facts, "members 2 and 3 cannot reach each other")
+        );
     }
 
     fn now(facts: &mut Facts, node: usize) -> &mut StatusResponse {
@@ -624,7 +709,7 @@ mod tests {
         use Level::{Note, Problem};
         let down = |facts: &mut Facts, node: usize| {
             facts.nodes[node].status = [Err("refused".into()), Err("not queried".into())];
-            facts.nodes[node].hash = None;
+            (facts.nodes[node].hash, facts.nodes[node].diagnosis) = (None, None);
         };
         assert_eq!(found(|facts| down(facts, 2)), [(Problem, "reachable"), (Note, "reachable")]);
         assert_eq!(
@@ -664,15 +749,14 @@ mod tests {
         assert_eq!(found(|facts| facts.diverged = true), [(Problem, "hash")]);
         assert_eq!(found(|facts| facts.partial = true), [(Note, "reachable")]);
         assert_eq!(found(|facts| facts.nodes[1].hash = Some((6, 98))), [(Note, "hash")]);
-        assert_eq!(found(|facts| facts.alarms = Ok(vec![(1, "NOSPACE")])), [(Problem, "alarm")]);
+        assert_eq!(found(|facts| etcd(facts).alarms = Ok(vec![(1, "NOSPACE")])), [(Problem, "alarm")]);
         assert_eq!(
-            found(|facts| (now(facts, 0).db_size, now(facts, 0).db_size_quota) = (90, 100)),
+            found(|facts| (now(etcd(facts), 0).db_size, now(facts, 0).db_size_quota) = (90, 100)),
             [(Problem, "room")]
         );
         assert_eq!(found(|facts| facts.scrapes[0].commit = Some(0.05)), [(Note, "disk")]);
-        assert_eq!(found(|facts| facts.scrapes[0].commit = Some(0.5)), [(Problem, "disk")]);
+        assert_eq!(found(|facts| facts.scrapes[0].commit = Some(0.5)), [(Note, "disk")]);
         assert_eq!(found(|facts| facts.scrapes[0].repairs = 1.0), [(Note, "snapshot")]);
-        assert_eq!(found(|facts| facts.scrapes[0].damaged = true), [(Problem, "snapshot")]);
         assert_eq!(found(|facts| facts.scrapes.clear()), [(Note, "disk")]);
         assert_eq!(found(|facts| facts.scrapes[0].ahead = Some(-9.0)), [(Note, "clock")]);
         let today = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()).unwrap();

@@ -1,6 +1,6 @@
 //! Reads a node's metrics from the Prometheus text format.
 
-use quorate_runtime_tokio::metrics::names::{SNAPSHOT_REPAIRS, SNAPSHOTS_DAMAGED};
+use quorate_runtime_tokio::metrics::names::SNAPSHOT_REPAIRS;
 
 use crate::metrics::names::{PEER_CONNECTED, SOCKET_BUFFER};
 
@@ -17,8 +17,6 @@ pub struct Scrape {
     pub ahead: Option<f64>,
     /// Snapshots repaired since the node started.
     pub repairs: f64,
-    /// Whether a damaged snapshot still awaits repair.
-    pub damaged: bool,
     /// The node's id, once for each of its peers, and whether that peer is connected.
     pub connections: Vec<(u64, bool)>,
     /// The size of the peer socket's buffers, in bytes.
@@ -33,7 +31,6 @@ impl Scrape {
             commit: quantile(text, COMMIT, 0.99),
             ahead: None,
             repairs: sum(text, SNAPSHOT_REPAIRS.name),
-            damaged: sum(text, SNAPSHOTS_DAMAGED.name) > 0.0,
             connections: connections(text),
             socket_buffer: Some(sum(text, SOCKET_BUFFER.name) as u64).filter(|bytes| *bytes > 0),
         }

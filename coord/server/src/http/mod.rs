@@ -1,6 +1,5 @@
 //! Plain HTTP on the client port: the JSON gateway, the console, and the health, version and metrics pages.
 
-mod commit_monitor;
 pub(super) mod console;
 pub(super) mod gateway;
 pub(super) mod hosts;

@@ -12,7 +12,6 @@ use quorate_runtime_tokio::Stalled;
 use tokio::task::spawn_blocking;
 use tonic::{Code, Status, body::Body};
 
-use super::commit_monitor::CommitMonitor;
 use crate::{
     ETCD_API_VERSION, ETCD_CLUSTER_VERSION,
     auth::basic,
@@ -25,13 +24,11 @@ use crate::{
 pub(crate) struct Pages {
     pub(crate) context: Context,
     pub(super) metrics: Option<Page>,
-    commits: CommitMonitor,
 }
 
 impl Pages {
-    pub(crate) fn new(context: Context, metrics: Option<Page>) -> Self {
-        let commits = CommitMonitor::start(context.node.progress());
-        Self { context, metrics, commits }
+    pub(crate) const fn new(context: Context, metrics: Option<Page>) -> Self {
+        Self { context, metrics }
     }
 
     /// Serves any request that is neither gRPC nor for the gateway.
@@ -84,7 +81,22 @@ impl Pages {
     /// Serves `/health`, a single verdict for load balancers and older etcd tools.
     async fn health(&self, uri: &Uri) -> Response<Body> {
         let local = query_values(uri, "serializable").next() == Some("true");
-        match self.health_problem(uri, local).await {
+        let reason = self.health_problem(uri, local).await;
+
+        // The page needs no login, so it has only the kinds. Without `verbose`, it is exactly etcd's.
+        if query_values(uri, "verbose").next().is_some() {
+            let problems = self.context.health.problems().await;
+            let mut kinds: Vec<String> =
+                problems.iter().map(|problem| format!("{:?}", problem.kind)).collect();
+            kinds.dedup();
+            let status = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+
+            let verdict = reason.is_none().to_string();
+            let health = serde_json::json!({ "health": verdict, "reason": reason.unwrap_or_default(), "problems": kinds });
+            return text(status, format!("{health}\n"));
+        }
+
+        match reason {
             None => text(StatusCode::OK, r#"{"health":"true","reason":""}"#),
             Some(reason) => {
                 let health = serde_json::json!({ "health": "false", "reason": reason });
@@ -117,13 +129,12 @@ impl Pages {
 
     /// The reason to report if commits are stuck although there is a leader.
     fn stuck_commits(&self) -> Option<String> {
-        self.context.node.leadership().borrow().leader?;
-        self.commits.stuck_at().map(|index| format!("RAFT COMMITS STUCK at index {index}"))
+        self.context.health.stuck_commit().map(|index| format!("RAFT COMMITS STUCK at index {index}"))
     }
 
     /// Returns the alarms in local state. These pages need no authentication.
     async fn alarms(&self) -> Vec<AlarmMember> {
-        self.context.read_local(|machine| machine.alarms().to_vec()).await.unwrap_or_default()
+        self.context.read_local(|machine| machine.alarms_of(AlarmType::None).alarms).await.unwrap_or_default()
     }
 
     /// Runs the checks that the query does not exclude. Lists each result if one fails or `verbose` is set.

@@ -32,7 +32,7 @@ use super::{
     Limits,
     auth::caller::Caller,
     context::Context,
-    status::{of_proposal, of_request, response_too_large},
+    status::{of_request, response_too_large},
 };
 
 /// The default message quota.
@@ -137,7 +137,7 @@ impl Context {
             expires_streams: false,
         };
         let command = Command::Messaging(Box::new(command)).encode_as(author);
-        let reply = self.node.propose(command).await.map_err(|error| of_proposal(&error))?;
+        let reply = self.submit(command).await?;
         if matches!(reply.result, Ok(machine::Response::TooLong)) {
             return Err(response_too_large());
         }

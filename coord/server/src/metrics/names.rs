@@ -55,6 +55,8 @@ metrics! {
     MALFORMED_INSTANCES = "quorate_discovery_malformed_instances", Gauge, Count, ["node"],
         "Keys under the service prefix that are skipped because they are not valid instances.";
 
+    PROBLEMS = "quorate_problems", Gauge, Count, ["node", "kind"],
+        "Problems of each kind in this node's status.";
     BACKUP_AGE = "quorate_backup_age_seconds", Gauge, Seconds, ["node"],
         "Age of this node's newest backup in --backup-dir, or the time since its start if there is none.";
     BACKUP_OVERDUE = "quorate_backup_overdue", Gauge, Count, ["node"],

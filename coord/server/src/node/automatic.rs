@@ -5,15 +5,14 @@ use std::{
     time::Duration,
 };
 
-use quorate::{Credentials, cluster::Member, settings::Trust};
-use quorate_coord_machine::Machine;
+use quorate::{Builder, Credentials, cluster::Reload, settings::Trust};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
 
-use super::{Error, Extras, Result, Settings, certificates::Reload};
-use crate::{Cluster, guard::lock};
+use super::{Error, Extras, Result, Settings};
+use crate::{Config, Server, guard::lock};
 
 /// How long an abandoned start may take to release the peer port and the directory.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,16 +20,13 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between attempts to start during that time.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// The library derives a heartbeat interval, and so accepts no less. Raft still gets the exact setting.
-const MIN_ELECTION_TIMEOUT: Duration = Duration::from_millis(5);
-
 /// Starts the node, and again after it has lost its state.
 pub(super) struct Automatic<'a> {
     settings: &'a Settings,
     extras: &'a Extras,
     credentials: watch::Sender<Option<Credentials>>,
     /// Locked while the credentials change, so that a member that has just started misses no change.
-    member: Arc<Mutex<Weak<Member<Machine>>>>,
+    member: Arc<Mutex<Weak<Server>>>,
 }
 
 impl<'a> Automatic<'a> {
@@ -46,29 +42,28 @@ impl<'a> Automatic<'a> {
         Some(Box::new(move || {
             let credentials = load(&trust).map_err(|error| error.to_string())?;
             let member = lock(&member);
-            if let Some(member) = member.upgrade() {
-                member.set_credentials(&credentials).map_err(|error| error.to_string())?;
+            if let Some(server) = member.upgrade() {
+                server.member.set_credentials(&credentials).map_err(|error| error.to_string())?;
             }
             current.send_replace(Some(credentials));
             Ok(())
         }))
     }
 
-    /// Returns what clients see of the cluster until the replicated member list exists.
-    pub(super) fn cluster(&self, member: &Member<Machine>) -> Cluster {
-        let (settings, id) = (self.settings, member.raft().id().0);
+    /// Returns what clients see of the members until the replicated list exists.
+    pub(super) fn members(&self, id: u64) -> Vec<crate::Member> {
+        let settings = self.settings;
         let name = settings.name.clone().unwrap_or_else(|| format!("node-{id}"));
         let peer_urls = settings.advertise.iter().cloned().collect();
-        let own = crate::Member { id, name, peer_urls, client_urls: settings.client_urls() };
-        Cluster { id: member.cluster_id(), members: vec![own], quota_bytes: settings.quota() }
+        vec![crate::Member { id, name, peer_urls, client_urls: settings.client_urls() }]
     }
 
     /// Starts over whenever the credentials change, because wrong ones may be what the node is waiting for.
-    pub(super) async fn start(&self) -> quorate::Result<Arc<Member<Machine>>> {
+    pub(super) async fn start(&self, common: &Builder, config: Config) -> quorate::Result<Arc<Server>> {
         let (mut credentials, mut retry_until) = (self.credentials.subscribe(), Instant::now());
-        let member = loop {
-            let builder = self.builder(credentials.borrow_and_update().clone());
-            let starting = builder.start_member(Machine::new, |runtime| self.settings.configure(runtime));
+        let server = loop {
+            let builder = self.builder(common, credentials.borrow_and_update().clone());
+            let starting = crate::start(builder, config, |runtime| self.settings.configure(runtime));
             tokio::select! {
                 started = starting => match started {
                     Err(quorate::Error::Start(_)) if Instant::now() < retry_until => sleep(RETRY).await,
@@ -78,20 +73,20 @@ impl<'a> Automatic<'a> {
             }
         };
         let mut shared = lock(&self.member);
-        *shared = Arc::downgrade(&member);
+        *shared = Arc::downgrade(&server);
         let latest = credentials.borrow();
         if let Some(credentials) = latest.as_ref().filter(|_| latest.has_changed()) {
-            member.set_credentials(credentials)?;
+            server.member.set_credentials(credentials)?;
         }
-        Ok(member)
+        Ok(server)
     }
 
-    fn builder(&self, credentials: Option<Credentials>) -> quorate::Builder {
+    fn builder(&self, common: &Builder, credentials: Option<Credentials>) -> Builder {
         let settings = self.settings;
-        let mut builder = quorate::builder(&settings.data)
-            .election_timeout(settings.election_timeout.max(MIN_ELECTION_TIMEOUT))
-            .max_learners(settings.max_learners)
-            .client_urls(settings.client_urls());
+        let mut builder = common.clone().client_urls(settings.client_urls()).join_only(settings.join_only);
+        if let Some(backup) = &settings.restore {
+            builder = builder.restore(backup);
+        }
         if let Some(count) = self.extras.voters {
             builder = builder.voters(count);
         }
@@ -107,11 +102,7 @@ impl<'a> Automatic<'a> {
         if let Some(address) = settings.listen_peer {
             builder = builder.listen(address);
         }
-        builder
-            .advertise(advertise)
-            .peers(&settings.peers)
-            .credentials(credentials)
-            .join_only(settings.launch.join_only)
+        builder.advertise(advertise).peers(&settings.peers).credentials(credentials)
     }
 }
 

@@ -1,15 +1,14 @@
-//! Reloads a node's certificates and secret when their files change, and reports the certificates' expiry.
-//!
-//! The files are polled and compared by content. Unlike change notifications or modification times, that
-//! works for every way of replacing a file, on every file system.
+//! Reloads a node's certificates and secret when their files change and on SIGHUP, and reports the certificates' expiry.
 
 use std::{
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use quorate::settings::Trust;
-use quorate_transport_quic::pki::read_pem;
+use quorate::{
+    Health, Problem, ProblemKind,
+    cluster::{Reload, Reloader},
+};
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     task::spawn_blocking,
@@ -19,14 +18,11 @@ use tracing::{error, info, warn};
 
 use super::{Context as _, Result, Settings};
 use crate::{
-    Tls, TlsFiles,
+    Tls,
     expiry::{self, Expiries, Purpose},
 };
 
-/// The time between two reads of the files.
-const POLL: Duration = Duration::from_secs(1);
-
-/// How many seconds before its expiry a certificate is logged.
+/// How many seconds before its expiry a certificate is a problem.
 const EXPIRY_WARNING: i64 = 7 * 86_400;
 
 /// How often that message is repeated.
@@ -41,113 +37,107 @@ pub(super) fn load_clients(settings: &Settings) -> Result<Option<Tls>> {
 /// Reloads certificates when their files change, and on SIGHUP.
 pub(super) struct Renewals {
     hangup: Signal,
-    peers: Option<Files>,
-    clients: Option<(TlsFiles, Files)>,
 }
 
 impl Renewals {
-    /// Call this before the certificates are first loaded, so that no change is missed. From now on SIGHUP
-    /// does not end the process.
-    pub(super) fn watch(settings: &Settings) -> Result<Self> {
-        let peers = match settings.trust() {
-            Some(Trust::Certificates { ca, cert, key }) => {
-                Some(Files::new(&key, [(Purpose::Peer, &cert), (Purpose::PeerCa, &ca)]))
-            }
-            Some(Trust::SecretFile(path)) => Some(Files::new(&path, [])),
-            Some(Trust::SecretVariable) | None => None,
-        };
-        let clients = settings.client_tls().map(|tls| {
-            let ca = tls.client_ca.iter().map(|ca| (Purpose::ClientCa, ca));
-            let files = Files::new(&tls.key, [(Purpose::Client, &tls.cert)].into_iter().chain(ca));
-            (tls, files)
-        });
-        let hangup = signal(SignalKind::hangup()).context("can't handle signals")?;
-        Ok(Self { hangup, peers, clients })
+    /// From now on, SIGHUP does not end the process.
+    pub(super) fn watch() -> Result<Self> {
+        Ok(Self { hangup: signal(SignalKind::hangup()).context("can't handle signals")? })
     }
 
     /// Keeps the credentials of the peer port and `tls` up to date, each independently, and publishes their
     /// expiry times.
     pub(super) fn serve(
         self,
+        settings: &Settings,
         reload_peers: Option<Reload>,
         tls: Option<Tls>,
         expiries: &Expiries,
+        health: &Health,
     ) -> impl Future<Output = ()> + use<> {
-        let Self { mut hangup, peers, clients } = self;
-        let port =
-            |name, files, reload| Port { name, files, reload, expiries: expiries.clone(), due: vec![] };
+        let Self { mut hangup } = self;
+        let health = health.clone();
+        let port = |whom, paths, purposes, reload| Port {
+            files: Reloader::new(whom, paths, reload, health.clone()),
+            purposes,
+            expiries: expiries.clone(),
+            due: Vec::new(),
+        };
+
         let mut ports = Vec::new();
-        if let Some(((config, files), tls)) = clients.zip(tls) {
-            let reload = move || tls.renew(&config).map_err(|error| error.to_string());
-            ports.push(port("clients", files, Box::new(reload) as Reload));
+        if let Some((files, tls)) = settings.client_tls().zip(tls) {
+            let paths = [Some(&files.cert), files.client_ca.as_ref(), Some(&files.key)]
+                .into_iter()
+                .flatten()
+                .cloned()
+                .collect();
+            let reload = move || tls.renew(&files).map_err(|error| error.to_string());
+            ports.push(port(
+                "clients",
+                paths,
+                [Purpose::Client, Purpose::ClientCa],
+                Box::new(reload) as Reload,
+            ));
         }
-        ports.extend(peers.zip(reload_peers).map(|(files, reload)| port("peers", files, reload)));
-        ports.iter_mut().for_each(Port::publish_expiry);
+        if let Some((trust, reload)) =
+            settings.trust().zip(reload_peers).filter(|(trust, _)| !trust.paths().is_empty())
+        {
+            ports.push(port("peers", trust.paths(), [Purpose::Peer, Purpose::PeerCa], reload));
+        }
+
+        ports.iter_mut().for_each(Port::read_expiries);
+
         async move {
+            let mut is_forced = false;
             loop {
-                let forced = tokio::select! {
+                // A slow file system must not stall the runtime.
+                let health = health.clone();
+                let polled = spawn_blocking(move || {
+                    let expiring = ports.iter_mut().flat_map(|port| port.poll(is_forced)).collect();
+                    health.report("expiry", expiring);
+                    ports
+                });
+                let Ok(polled) = polled.await else { return };
+                ports = polled;
+
+                is_forced = tokio::select! {
                     Some(()) = hangup.recv() => true,
-                    () = sleep(POLL), if !ports.is_empty() => false,
+                    () = sleep(Reloader::INTERVAL), if !ports.is_empty() => false,
                     else => return,
                 };
                 if ports.is_empty() {
                     info!("SIGHUP: this node has no certificates to reload");
                 }
-                // A slow file system must not stall the runtime.
-                let polled = spawn_blocking(move || {
-                    for port in &mut ports {
-                        port.poll(forced);
-                    }
-                    ports
-                });
-                let Ok(polled) = polled.await else { return };
-                ports = polled;
             }
         }
     }
 }
 
-/// Loads files and puts their contents into use.
-pub(super) type Reload = Box<dyn Fn() -> Result<(), String> + Send>;
-
 /// The certificates of the peer port or of the client port.
 struct Port {
-    name: &'static str,
-    files: Files,
-    reload: Reload,
+    files: Reloader,
+    /// Those of its files before the key.
+    purposes: [Purpose; 2],
     expiries: Expiries,
     due: Vec<Due>,
 }
 
 impl Port {
-    fn poll(&mut self, forced: bool) {
-        let trigger = if forced { "SIGHUP" } else { "files changed" };
-        let whom = self.name;
-        let (one, all) = if self.files.certificates.is_empty() {
-            ("secret", "secret")
-        } else {
-            ("certificate", "certificates")
-        };
-        match self.files.poll(forced, &self.reload) {
-            None => {}
-            Some(Ok(())) => {
-                let cert = self.files.certificates.first().map(|(_, path)| path.display().to_string());
-                info!(%whom, cert, "{trigger}: {all} reloaded");
-                self.publish_expiry();
-            }
-            Some(Err(why)) => {
-                error!(%whom, %why, "{trigger}: {one} reload failed; keeping the previous {all}");
-            }
+    /// Returns the problems of the certificates that are about to expire.
+    fn poll(&mut self, is_forced: bool) -> Vec<Problem> {
+        if self.files.poll(is_forced) {
+            self.read_expiries();
         }
-        self.due.iter_mut().for_each(Due::remind);
+        self.due.iter_mut().filter_map(Due::remind).collect()
     }
 
-    fn publish_expiry(&mut self) {
+    fn read_expiries(&mut self) {
+        let certificates = self.files.loaded().count() - 1;
         self.due.clear();
-        for ((purpose, path), pem) in self.files.certificates.iter().zip(&self.files.loaded) {
-            let Some(time) = pem.as_deref().and_then(expiry::of_pem) else { continue };
-            self.expiries.set(*purpose, time);
-            self.due.push(Due { purpose: *purpose, path: path.clone(), time, logged: None });
+        for (purpose, (path, pem)) in self.purposes.into_iter().zip(self.files.loaded()).take(certificates) {
+            let Some(time) = pem.and_then(expiry::of_pem) else { continue };
+            self.expiries.set(purpose, time);
+            self.due.push(Due { purpose, path: path.clone(), time, logged: None });
         }
     }
 }
@@ -162,102 +152,32 @@ struct Due {
 }
 
 impl Due {
-    fn remind(&mut self) {
+    /// Returns the problem if the certificate is about to expire, and logs it now and then.
+    fn remind(&mut self) -> Option<Problem> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let left = self.time.saturating_sub_unsigned(now);
-        let expired = left <= 0;
-        let is_recent = self.logged.is_some_and(|(at, was)| was == expired && at.elapsed() < REMINDER);
-        if left >= EXPIRY_WARNING || is_recent {
-            return;
-        }
-        self.logged = Some((Instant::now(), expired));
-        let (file, what, when) = (self.path.display(), self.purpose.description(), expiry::describe(left));
-        if expired {
-            error!(%file, "the {what} {when}: replace the file; no restart is needed");
-        } else {
-            warn!(%file, "the {what} {when}: replace the file; no restart is needed");
-        }
-    }
-}
-
-/// The contents of each certificate file, then of the key or secret. `None` if a file cannot be read.
-type Contents = Vec<Option<String>>;
-
-/// Detects changes to a set of files that are loaded together.
-struct Files {
-    certificates: Vec<(Purpose, PathBuf)>,
-    key: PathBuf,
-    loaded: Contents,
-    /// The result of the previous poll.
-    seen: Contents,
-    /// Whether the failure to load `seen` has been reported.
-    reported: bool,
-}
-
-impl Files {
-    fn new<'a>(key: &Path, certificates: impl IntoIterator<Item = (Purpose, &'a PathBuf)>) -> Self {
-        let certificates = certificates.into_iter().map(|(purpose, path)| (purpose, path.clone())).collect();
-        let mut files = Self { certificates, key: key.into(), loaded: vec![], seen: vec![], reported: false };
-        files.loaded = files.read();
-        files
-    }
-
-    fn read(&self) -> Contents {
-        let paths = self.certificates.iter().map(|(_, path)| path).chain([&self.key]);
-        // Reading a pipe would consume its contents, or block.
-        paths.map(|path| path.is_file().then(|| read_pem(path).ok()).flatten()).collect()
-    }
-
-    /// Calls `reload` if `forced` is set or the files have changed. Returns the result, unless it is a
-    /// failure that was already reported.
-    ///
-    /// A change must be the same in two consecutive polls, because the first part of a chain or CA bundle is
-    /// a valid file too. A failure is retried at each poll, because a certificate may be not valid yet.
-    fn poll(&mut self, forced: bool, reload: impl Fn() -> Result<(), String>) -> Option<Result<(), String>> {
-        let contents = self.read();
-        let is_stable = contents == self.seen;
-        self.reported &= is_stable;
-        self.seen = contents;
-        let is_pending = is_stable && self.seen != self.loaded;
-        if !forced && !is_pending {
+        if left >= EXPIRY_WARNING {
             return None;
         }
-        let result = reload();
-        if result.is_ok() {
-            self.loaded.clone_from(&self.seen);
-        } else if std::mem::replace(&mut self.reported, true) && !forced {
-            return None;
+
+        let has_expired = left <= 0;
+        let what = format!("the {} {}", self.purpose.description(), expiry::describe(left));
+        let is_recent = self.logged.is_some_and(|(at, was)| was == has_expired && at.elapsed() < REMINDER);
+        if !is_recent {
+            self.logged = Some((Instant::now(), has_expired));
+            let file = self.path.display();
+            if has_expired {
+                error!(%file, "{what}: replace the file; no restart is needed");
+            } else {
+                warn!(%file, "{what}: replace the file; no restart is needed");
+            }
         }
-        Some(result)
-    }
-}
 
-#[cfg(test)]
-mod tests {
-    use std::fs;
+        let advice = "Renew it, or remove it from its CA file if it is unused. Nodes reload changed files without a restart";
+        let problem = Problem::new(ProblemKind::Credentials, what, advice);
 
-    use super::*;
-
-    #[test]
-    fn changes_are_loaded_once_stable_and_failures_are_retried_quietly() {
-        let dir = tempfile::tempdir().unwrap();
-        let (key, cert) = (dir.path().join("key"), dir.path().join("cert"));
-        let mut files = Files::new(&key, [(Purpose::Peer, &cert)]);
-        let (good, bad) = (|| Ok(()), || Err("bad".to_owned()));
-        let never = || panic!("reloaded");
-        assert_eq!([(); 3].map(|()| files.poll(false, never)), [None, None, None]);
-
-        for partial in ["a", "ab", "abc"] {
-            fs::write(&cert, partial).unwrap();
-            assert_eq!(files.poll(false, never), None);
-        }
-        assert_eq!(files.poll(false, good), Some(Ok(())));
-        assert_eq!(files.poll(false, never), None);
-
-        fs::write(&key, "new").unwrap();
-        assert_eq!([(); 3].map(|()| files.poll(false, bad)), [None, Some(bad()), None]);
-        assert_eq!(files.poll(true, bad), Some(bad()));
-        assert_eq!(files.poll(false, good), Some(Ok(())));
-        assert_eq!(files.poll(true, good), Some(Ok(())));
+        // A node starts with any other expired certificate, such as an unused one in a CA file.
+        let prevents_restart = has_expired && self.purpose == Purpose::Peer;
+        Some(if prevents_restart { problem.preventing_restart() } else { problem })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{fs::File, io::Read as _};
 
-use quorate_coord_api::support::input;
+pub use quorate::settings::cluster_id as parse;
 
 use super::{Context as _, Result};
 
@@ -15,19 +15,6 @@ pub fn random() -> Result<u64> {
     let read = File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));
     read.context("can't generate a cluster id: /dev/urandom")?;
     Ok(u64::from_ne_bytes(bytes).max(1))
-}
-
-/// Parses an id.
-///
-/// # Errors
-/// If it is malformed or zero.
-pub fn parse(text: &str) -> Result<u64, String> {
-    let text = input::trim(text);
-    let digits = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
-    match u64::from_str_radix(text, 16) {
-        Ok(id) if digits && id > 0 => Ok(id),
-        _ => Err(format!("\"{text}\" is not a cluster id: 16 hexadecimal digits, not all zero")),
-    }
 }
 
 /// Formats an id.

@@ -2,21 +2,22 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-use quorate::cluster;
+use quorate::{
+    Builder,
+    cluster::{self, Reload},
+};
 use quorate_coord_api::support::endpoint::Parts;
-use quorate_coord_machine::Machine;
 use quorate_core::NodeId;
 use quorate_transport_quic::{self as quic, ClusterId, PeerAddress, QuicTransport, pki::Identity};
 use tracing::warn;
 
 use super::{
     Context as _, Error, Result, Settings,
-    certificates::Reload,
     settings::{Certificates, DEFAULT_PEER, Member},
 };
 use crate::{
-    Cluster, Limits,
-    upkeep::{Book, Network},
+    Config, Limits, Server,
+    upkeep::{self, Book},
 };
 
 /// Room for the largest request and its envelope. A leader needs it even if its own request limit is lower.
@@ -26,8 +27,9 @@ const FORWARD_BYTES: usize = Limits::MOST_REQUEST_BYTES + (1 << 20);
 pub(super) struct Manual<'a> {
     settings: &'a Settings,
     id: NodeId,
-    /// The cluster as configured, before the node learns the replicated membership.
-    pub(super) cluster: Cluster,
+    cluster: u64,
+    /// The members as configured, before the node learns the replicated membership.
+    pub(super) members: Vec<crate::Member>,
     book: Book,
     transport: Option<Arc<QuicTransport>>,
 }
@@ -45,8 +47,7 @@ impl<'a> Manual<'a> {
         let bind = |files| bind(settings, NodeId(id), ClusterId(cluster), &files, &book).map(Arc::new);
         let transport = settings.certificates().map(bind).transpose()?;
         let members = members.iter().map(|member| record(settings, member)).collect();
-        let cluster = Cluster { id: cluster, members, quota_bytes: settings.quota() };
-        Ok(Self { settings, id: NodeId(id), cluster, book, transport })
+        Ok(Self { settings, id: NodeId(id), cluster, members, book, transport })
     }
 
     /// Returns the function that reloads the peer certificates.
@@ -60,15 +61,16 @@ impl<'a> Manual<'a> {
         }))
     }
 
-    pub(super) async fn start(&self) -> quorate::Result<Arc<cluster::Member<Machine>>> {
-        let Self { settings, id, .. } = *self;
-        let network =
-            self.transport.clone().map_or(Network::None, |quic| Network::Quic(quic, Some(self.book.clone())));
-        let members = network.into_options(&self.cluster);
-        let manual = cluster::Manual { id, members, first_start: settings.launch.first_start };
-        let builder = quorate::builder(&settings.data).max_learners(settings.max_learners);
-        builder
-            .start_manual_member(manual, Machine::new(), |runtime| settings.configure(runtime))
+    pub(super) async fn start(&self, common: &Builder, config: Config) -> quorate::Result<Arc<Server>> {
+        let manual = cluster::Manual {
+            id: self.id,
+            cluster: self.cluster,
+            members: self.members.iter().map(upkeep::record).collect(),
+            transport: self.transport.clone(),
+            cache: self.transport.is_some().then(|| upkeep::cache(self.book.clone())),
+            first_start: self.settings.launch.first_start,
+        };
+        crate::start(common.clone().manual(manual), config, |runtime| self.settings.configure(runtime))
             .await
             .map(Arc::new)
     }

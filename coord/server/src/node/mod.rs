@@ -2,7 +2,6 @@
 
 mod archive;
 mod automatic;
-mod backups;
 mod certificates;
 pub mod cluster_id;
 #[cfg(feature = "dns")]

@@ -4,9 +4,8 @@ use std::{future::pending, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::maybe_done;
 use quorate::{
-    Stopped,
-    archive::Archive,
-    cluster::{Member, restarting},
+    Builder, Health, Stopped,
+    cluster::{Member, Reload, restarting},
 };
 use quorate_coord_machine::Machine;
 use quorate_runtime_tokio::Node;
@@ -19,11 +18,9 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{
-    Context as _, Error, Event, Extras, Result, Settings,
-    archive::{self, Archiving},
+    Context as _, Error, Event, Extras, Result, Settings, archive,
     automatic::Automatic,
-    backups::{self, Backups},
-    certificates::{self, Reload, Renewals},
+    certificates::{self, Renewals},
     listen::Reserved,
     manual::Manual,
     protocols::{self, ReservedProtocols},
@@ -33,15 +30,18 @@ use super::{
     supervise, systemd, warnings,
 };
 use crate::{
-    Cluster, Hosts, Limits, Listener, MESSAGE_QUOTA_BYTES, Monitor, Options, Protocols, TOKEN_LIFETIME, Tls,
-    Traffic, WATCH_PROGRESS,
+    Config, Hosts, Limits, Listener, MESSAGE_QUOTA_BYTES, Monitor, Options, Protocols, Server,
+    TOKEN_LIFETIME, Tls, Traffic, WATCH_PROGRESS,
     expiry::Expiries,
     metrics::{self, Endpoint, Page},
-    upkeep::{Expelled, Upkeep},
+    upkeep::Expelled,
 };
 
 /// How long a node that stops waits for its threads.
 const STOP_PATIENCE: Duration = Duration::from_secs(15);
+
+/// The library derives a heartbeat interval, and so accepts no less. Raft still gets the exact setting.
+const MIN_ELECTION_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// The shortest interval of watch progress notifications, as in etcd.
 const MIN_WATCH_PROGRESS: Duration = Duration::from_millis(100);
@@ -64,24 +64,25 @@ pub async fn run_with(settings: &Settings, extras: &Extras) -> Result {
     let reserved = Some(reserve(settings)?);
     // Install the handler first: opening the store can be slow, and an unhandled SIGUSR1 ends the process.
     let dumps = Requests::watch(settings)?;
-    let renewals = Renewals::watch(settings)?;
+    let renewals = Renewals::watch()?;
     let starter = Starter::new(settings, extras)?;
     let tls = certificates::load_clients(settings)?;
     let root_password = RootPassword::load(settings)?;
-    let archive = archive::open(extras, &settings.data)?;
+    let health = Health::default();
+    let builder = common_builder(settings, extras, health.clone())?;
     let (monitors, _socket_files) =
         Reserved::new("metrics", &settings.listen_metrics_urls)?.listen(tls.as_ref())?;
     // Install the metrics recorder first, so that it sees the node's start.
     let (expiries, monitor) = (Expiries::default(), Monitor::default());
     let (page, _endpoint) = record_metrics(settings, &monitor)?;
     let mut tasks = JoinSet::new();
-    tasks.spawn(renewals.serve(starter.reload(), tls.clone(), &expiries));
+    tasks.spawn(renewals.serve(settings, starter.reload(), tls.clone(), &expiries, &health));
     tasks.spawn(monitor.clone().serve(monitors, page.clone(), Hosts::new(&settings.host_names())));
     let limits = connections(settings.limits());
     let process = Process {
         settings,
         extras,
-        archive,
+        builder,
         starter,
         reserved,
         stop,
@@ -161,28 +162,46 @@ impl<'a> Starter<'a> {
         }
     }
 
-    fn cluster(&self, member: &Member<Machine>) -> Cluster {
+    fn members(&self, id: u64) -> Vec<crate::Member> {
         match self {
-            Self::Manual(manual) => manual.cluster.clone(),
-            Self::Automatic(automatic) => automatic.cluster(member),
+            Self::Manual(manual) => manual.members.clone(),
+            Self::Automatic(automatic) => automatic.members(id),
         }
     }
 
-    /// Returns once the member may serve clients. It is stored in `started` as soon as it runs.
-    async fn start(&self, started: &mut Option<Arc<Member<Machine>>>) -> quorate::Result<()> {
+    /// Returns once the node may serve clients.
+    async fn start(&self, common: &Builder, config: Config) -> quorate::Result<Arc<Server>> {
         match self {
-            Self::Manual(manual) => *started = Some(manual.start().await?),
-            Self::Automatic(automatic) => started.insert(automatic.start().await?).until_joined().await?,
+            Self::Manual(manual) => manual.start(common, config).await,
+            Self::Automatic(automatic) => automatic.start(common, config).await,
         }
-        Ok(())
     }
+}
+
+/// Returns the library's settings that do not depend on how the node gets its identity.
+fn common_builder(settings: &Settings, extras: &Extras, health: Health) -> Result<Builder> {
+    let mut builder = quorate::builder(&settings.data)
+        .election_timeout(settings.election_timeout.max(MIN_ELECTION_TIMEOUT))
+        .max_learners(settings.max_learners)
+        .reporting_to(health);
+
+    if let Some(cluster) = settings.resume {
+        builder = builder.resume(super::cluster_id::show(cluster));
+    }
+    if let Some(dir) = &settings.backup_dir {
+        builder = builder.backups(dir, settings.backup_interval, settings.backup_keep);
+    }
+    if let Some(archive) = archive::open(extras, &settings.data)? {
+        builder = builder.archive(archive);
+    }
+    Ok(builder)
 }
 
 /// The parts that outlive a member that replaces itself.
 struct Process<'a> {
     settings: &'a Settings,
     extras: &'a Extras,
-    archive: Option<Archive>,
+    builder: Builder,
     starter: Starter<'a>,
     /// The client addresses, until a member has used them.
     reserved: Option<(Reserved, ReservedProtocols)>,
@@ -201,25 +220,25 @@ impl Process<'_> {
     async fn run_member(&mut self) -> quorate::Result<()> {
         let failed = |error: Error| quorate::Error::Start(error.message);
         let reserved = self.reserved.take().map_or_else(|| reserve(self.settings), Ok).map_err(failed)?;
-        let mut started = None;
-        let is_ready = tokio::select! {
-            ready = self.starter.start(&mut started) => ready.map(|()| true),
+        let settings = self.settings;
+        let auto_compaction = settings.auto_compaction().map_err(failed)?;
+        let config = Config { quota_bytes: settings.quota(), auto_compaction, waits_for_quorum: false };
+
+        let server = tokio::select! {
+            started = self.starter.start(&self.builder, config) => started?,
             // A first manual start waits for no peer, and its operator must know whether the store was created.
-            why = self.stop.wait(), if self.settings.launch.first_start.is_none() => {
+            why = self.stop.wait(), if settings.launch.first_start.is_none() => {
                 info!(%why, "stopped while starting");
-                Ok(false)
+                return Ok(());
             }
             never = systemd::extend_timeout() => match never {},
         };
-        let Some(member) = started else { return is_ready.map(drop) };
-        if !matches!(is_ready, Ok(true)) {
-            shut_down(&member).await.map_err(failed)?;
-            return is_ready.map(drop);
-        }
+
+        let member = &server.member;
         let id = member.raft().id();
         self.page.iter().for_each(|page| page.retire_except(Some(id.0)));
-        let served = self.serve_clients(&member, reserved).await;
-        shut_down(&member).await.map_err(failed)?;
+        let served = self.serve_clients(&server, reserved).await;
+        shut_down(member).await.map_err(failed)?;
         info!(node = %id, "stopped");
         served.map_err(failed)?.map_or(Ok(()), |stopped| Err(stopped.into()))
     }
@@ -227,11 +246,11 @@ impl Process<'_> {
     /// Returns why the member has stopped, or `None` if the process is asked to.
     async fn serve_clients(
         &mut self,
-        member: &Member<Machine>,
+        server: &Server,
         reserved: (Reserved, ReservedProtocols),
     ) -> Result<Option<Stopped>> {
+        let member = &server.member;
         let (settings, node) = (self.settings, member.raft());
-        let _upkeep = Upkeep::for_member(member, settings.quota(), settings.auto_compaction()?);
         let mut enabling = pin!(maybe_done(enable_authentication(self.root_password.as_ref(), node)));
         // With a root password, no client may find the node without authentication.
         if self.root_password.is_some() && !node.inspect(Machine::auth_enabled).await.unwrap_or(false) {
@@ -252,13 +271,10 @@ impl Process<'_> {
         let mut tasks = JoinSet::new();
         self.announce(member, &mut tasks);
         let _sampler = self.page.as_ref().map(|_| metrics::watch(node.clone(), member.transport()));
-        let backups = backups::start(settings, node, member.cluster_id());
-        let archiving = self.archive.as_ref().map(|archive| archive::start(archive, member, &settings.data));
         let (quit, quitting) = oneshot::channel::<()>();
-        let served = tokio::spawn(crate::serve(
-            node.clone(),
-            self.starter.cluster(member),
-            self.options(listeners, protocols, member, backups.as_ref(), archiving.as_ref()),
+        let served = tokio::spawn(server.serve(
+            self.starter.members(node.id().0),
+            self.options(listeners, protocols),
             async {
                 let _dropped = quitting.await;
             },
@@ -280,15 +296,13 @@ impl Process<'_> {
             stopped = member.stopped() => Some(stopped),
             never = chores => never,
         };
+        member.begin_stopping();
         if !stopped.as_ref().is_some_and(Stopped::is_lost_state) {
             systemd::notify("STOPPING=1");
         }
         let _gone = quit.send(());
         // In-flight requests get a short grace period before the node aborts them.
         let served = served.await;
-        if let Some(archiving) = &archiving {
-            archiving.uploader.flush().await;
-        }
         if stopped.as_ref().is_none_or(Stopped::is_lost_state) {
             served.context("serving clients")?.context("serving clients")?;
         }
@@ -337,14 +351,7 @@ impl Process<'_> {
         systemd::notify("READY=1");
     }
 
-    fn options(
-        &self,
-        listeners: Vec<Listener>,
-        protocols: Protocols,
-        member: &Member<Machine>,
-        backups: Option<&Backups>,
-        archiving: Option<&Archiving>,
-    ) -> Options {
+    fn options(&self, listeners: Vec<Listener>, protocols: Protocols) -> Options {
         let settings = self.settings;
         // As in etcd, 0 selects the default.
         let ttl = Some(settings.auth_token_ttl).filter(|seconds| *seconds > 0);
@@ -356,8 +363,8 @@ impl Process<'_> {
             token_lifetime: ttl.map_or(TOKEN_LIFETIME, Duration::from_secs),
             watch_progress: progress.map_or(WATCH_PROGRESS, |interval| interval.max(MIN_WATCH_PROGRESS)),
             expiries: self.expiries.clone(),
-            backups: backups.map(|backups| backups.progress.clone()),
-            archive: archiving.map(|archiving| Arc::downgrade(&archiving.uploader)).unwrap_or_default(),
+            has_backups: settings.backup_dir.is_some(),
+            has_archive: self.extras.archive.is_some(),
             monitor: self.monitor.clone(),
             message_quota: Some(settings.quota_message_bytes)
                 .filter(|bytes| *bytes > 0)
@@ -366,8 +373,8 @@ impl Process<'_> {
             protocols,
             allowed_hosts: settings.host_names(),
             allow_anonymous: settings.allow_anonymous,
-            transport: member.transport(),
-            survey: Some(member.survey()),
+            survey: None,
+            health: None,
         }
     }
 }

@@ -157,9 +157,8 @@ mod tests {
         for change in [Change::Raft(RaftMembers::of(Index(1), &voters)), Change::Record(record)] {
             machine.apply_command(Command::Members(MembersChange {
                 cluster: 1,
-                term: 0,
                 change: Some(change),
-                protocol: 0,
+                ..MembersChange::default()
             }));
         }
         for id in 1..=3_500 {

@@ -162,6 +162,7 @@ impl Context {
                 term: 0,
                 change: Some(change.clone()),
                 protocol: quorate_coord_machine::OLDEST_VERSION,
+                beginning: None,
             };
             match self.reply_as(caller, Command::Members(change)).await?.result {
                 Ok(Applied::Members(reply)) => return Ok(reply),

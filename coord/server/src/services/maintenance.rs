@@ -16,9 +16,9 @@ use tracing::{info, warn};
 
 use super::snapshot;
 use crate::{
-    ETCD_API_VERSION, contacts,
+    ETCD_API_VERSION,
     context::Context,
-    doctor::{BackupState, write_release},
+    doctor::{Diagnosis, write_release},
     status::{NO_LEADER, mismatch, of_read, of_stall, stopped},
 };
 
@@ -51,9 +51,9 @@ impl Maintenance for Context {
 
         let id = self.node.id();
         let read = move |machine: &Machine| {
-            (machine.revision(), machine.bytes(), machine.alarms().to_vec(), machine.message_bytes())
+            (machine.revision(), machine.bytes(), machine.alarms_of(AlarmType::None).alarms)
         };
-        let (revision, bytes, alarms, used) = self.read_local(read).await?;
+        let (revision, bytes, alarms) = self.read_local(read).await?;
         let node = self.node.status().await.map_err(|_| stopped())?;
         let raft = &node.raft;
         // `etcdctl endpoint status` of etcd 3.6 divides by the size.
@@ -74,17 +74,11 @@ impl Maintenance for Context {
             db_size_quota: i64::try_from(self.cluster.quota_bytes).unwrap_or(0),
         });
         write_release(response.metadata_mut());
-        if let Some(progress) = &self.backups {
-            BackupState::of(&progress.borrow()).write(BackupState::SCHEDULE, response.metadata_mut());
-        }
-        if let Some(uploader) = self.archive.upgrade() {
-            BackupState::of_archive(&uploader.progress())
-                .write(BackupState::ARCHIVE, response.metadata_mut());
-        }
         self.expiries.write(response.metadata_mut());
-        crate::doctor::MessageSpace { used, quota: self.messaging.quota_bytes }
-            .write(response.metadata_mut());
-        contacts::write(&node, self.transport.upgrade().as_deref(), response.metadata_mut());
+        if let Some(ping_timeout) = Diagnosis::requested(request.metadata()) {
+            let is_root = self.is_current() && self.require_root_locally(&request).await.is_ok();
+            Diagnosis::of(self, is_root, ping_timeout).await.write(response.metadata_mut());
+        }
         Ok(response)
     }
 

@@ -72,7 +72,10 @@ pub(super) async fn run(ctx: Context, mode: AutoCompaction) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let newest = match ctx.node.inspect(Machine::revision).await {
+        // Only as many revisions as are kept count, so a jump after a restore drops no history.
+        let kept = if let AutoCompaction::Revision(kept) = mode { kept } else { 0 };
+        let newest = move |machine: &Machine| machine.revision_before(kept).saturating_add(kept);
+        let newest = match ctx.node.inspect(newest).await {
             Ok(revision) => revision,
             Err(ReadError::Stopped(_)) => return,
             Err(_) => continue,

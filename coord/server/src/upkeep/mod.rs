@@ -27,7 +27,7 @@ use std::{future::pending, num::NonZeroU64, path::PathBuf, sync::Arc, time::Dura
 use quorate::members::{self, Controllers, NewStore, Peers, Record};
 use quorate_coord_machine::{Command, Machine};
 use quorate_core::NodeId;
-use quorate_runtime_tokio::{Node, StateMismatch};
+use quorate_runtime_tokio::{Node, SnapshotGuard, StateMismatch};
 use quorate_transport_quic::QuicTransport;
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 use tracing::debug;
@@ -96,7 +96,7 @@ pub enum Network {
 
 impl Network {
     /// Returns the options of the member controllers for a node that reaches `cluster` in this way.
-    pub(crate) fn into_options(self, cluster: &Cluster) -> members::Options {
+    fn into_options(self, cluster: &Cluster) -> members::Options {
         let (peers, book) = match self {
             Self::None => (Peers::None, None),
             Self::Kept => (Peers::External, None),
@@ -104,12 +104,9 @@ impl Network {
         };
         let mut options =
             members::Options::new(cluster.id, cluster.members.iter().map(record).collect(), peers);
-        if let Some(book) = book {
-            options.cached = book.members().iter().map(record).collect();
-            options.save = Some(Arc::new(move |members| {
-                let book = book.clone();
-                Box::pin(async move { book.save(&members).await })
-            }));
+        if let Some((cached, save)) = book.map(cache) {
+            options.cached = cached;
+            options.save = Some(save);
         }
         options
     }
@@ -154,7 +151,8 @@ impl Upkeep {
     #[must_use]
     pub fn start(node: &Node<Machine>, options: Options) -> Self {
         let Options { cluster, network, fresh, max_learners, auto_compaction } = options;
-        let mut upkeep = Self::for_state(node, cluster.quota_bytes, auto_compaction);
+        let mut upkeep =
+            Self::for_state(node, cluster.quota_bytes, auto_compaction, |guard| node.guard_snapshots(guard));
         let mut options = network.into_options(&cluster);
         options.max_learners = max_learners;
         let is_fresh = fresh.is_some();
@@ -188,22 +186,27 @@ impl Upkeep {
     /// Starts the controllers for alarms and compaction on a node that the `quorate` crate manages. Such a node
     /// reports its removal itself, so [`Upkeep::expelled`] never returns.
     #[must_use]
-    pub fn for_member(
+    pub(crate) fn for_member(
         member: &quorate::cluster::Member<Machine>,
         quota_bytes: u64,
         auto_compaction: Option<AutoCompaction>,
     ) -> Self {
-        Self::for_state(member.raft(), quota_bytes, auto_compaction)
+        Self::for_state(member.raft(), quota_bytes, auto_compaction, |guard| member.guard_snapshots(guard))
     }
 
-    fn for_state(node: &Node<Machine>, quota_bytes: u64, auto_compaction: Option<AutoCompaction>) -> Self {
+    fn for_state(
+        node: &Node<Machine>,
+        quota_bytes: u64,
+        auto_compaction: Option<AutoCompaction>,
+        install: impl FnOnce(Arc<dyn SnapshotGuard>),
+    ) -> Self {
         let ctx = Context { node: node.clone() };
         let mut tasks = JoinSet::new();
         let (views, view) = watch::channel(None);
         tasks.spawn(view::observe(ctx.clone(), views));
 
         let guard = guard::Guard::new(node, view.clone());
-        node.guard_snapshots(guard.clone());
+        install(guard.clone());
         tasks.spawn(guard.follow_alarms());
 
         tasks.spawn(alarms::watch_space(ctx.clone(), quota_bytes, view));
@@ -258,7 +261,17 @@ impl Context {
     }
 }
 
-fn record(member: &Member) -> Record {
+pub(crate) fn record(member: &Member) -> Record {
     let Member { id, name, peer_urls, client_urls } = member.clone();
     Record { id, name, peer_urls, client_urls, ..Record::default() }
+}
+
+/// Returns the members in `book`, and the function that stores them there.
+pub(crate) fn cache(book: Book) -> (Vec<Record>, members::SaveMembers) {
+    let cached = book.members().iter().map(record).collect();
+    let save: members::SaveMembers = Arc::new(move |members| {
+        let book = book.clone();
+        Box::pin(async move { book.save(&members).await })
+    });
+    (cached, save)
 }

@@ -239,7 +239,8 @@ async fn check_single(fixture: &Fixture, data: &str, identity: &str, load: &Load
     if fixture.has_messaging() {
         check_deliveries(fixture, &root, 1, true).await;
     }
-    add_key(&root, &mut load.clone()).await;
+    let revision = root.put("new", "").await.unwrap();
+    super::check_jump(&root, POPULATED_REVISION + load.len() as i64, revision).await;
     server.kill();
 }
 

@@ -1,10 +1,11 @@
 //! Uploads full backups, a part at a time.
 
-use std::{future::pending, mem, time::Duration};
+use std::{cell::RefCell, fmt::Display, future::pending, mem, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_core::{Frozen, Index, Sink, StateError};
+use quorate_core::{Frozen, Index, Sink, Snapshot, SnapshotReader as _, StateError};
+use quorate_storage_redb::ArchiveReader;
 use tokio::{
     sync::mpsc::{self, error::TrySendError},
     time::{Instant, sleep},
@@ -87,8 +88,46 @@ impl Uploader {
     }
 
     pub(super) async fn back_up(&self, least: u64, host: &dyn Host) -> Result<(), String> {
-        let failed = |why| format!("a full backup has failed: {why}");
         let (snapshot, state) = self.raft.state_for_backup(Index(least)).await.map_err(failed)?;
+        let stored = self.send_backup(&snapshot, state, host).await?;
+
+        let mut state = self.state();
+        state.backup = Some(stored);
+        state.log_bytes = 0;
+        self.changed.notify_one();
+        Ok(())
+    }
+
+    /// Adds the backup in `file`, which is of this cluster. A later release may be unable to replay the log up to it.
+    pub(crate) fn add_file(&self, file: PathBuf) {
+        self.state().file = Some(file);
+        self.changed.notify_one();
+    }
+
+    /// Uploads that file, if there is one. This node need not be the leader, because no object ever changes.
+    pub(super) async fn upload_file(&self, host: &dyn Host) -> Result<(), String> {
+        let Some(file) = self.state().file.clone() else { return Ok(()) };
+
+        let path = file.clone();
+        let reader =
+            blocking(move || ArchiveReader::open(path).map_err(|error| Error::Backup(error.to_string())))
+                .await;
+
+        // The operator may have deleted it.
+        if let Ok(reader) = reader {
+            let snapshot = reader.header().snapshot.clone();
+            self.send_backup(&snapshot, Box::new(FromFile(RefCell::new(reader))), host).await?;
+        }
+        self.state().file.take_if(|newest| *newest == file);
+        Ok(())
+    }
+
+    async fn send_backup(
+        &self,
+        snapshot: &Snapshot,
+        state: Box<dyn Frozen>,
+        host: &dyn Host,
+    ) -> Result<StoredBackup, String> {
         let now = self.now().await.ok_or_else(|| failed(self.clock.problem()))?;
         let id = BackupId {
             index: snapshot.last.index.0,
@@ -114,15 +153,10 @@ impl Uploader {
         self.flush_through(id.index).await;
 
         // After a failure the manifest may still arrive, so the parts stay.
-        let manifest = Manifest::new(&snapshot, sent.is_application).encode_to_vec();
+        let manifest = Manifest::new(snapshot, sent.is_application).encode_to_vec();
         self.send(Name::Manifest(id, sent.parts), manifest.into()).await.map_err(failed)?;
         info!(node = %self.raft.id(), index = id.index, bytes = sent.bytes, "uploaded a full backup");
-
-        let mut state = self.state();
-        state.backup = Some(StoredBackup { id, bytes: sent.bytes });
-        state.log_bytes = 0;
-        self.changed.notify_one();
-        Ok(())
+        Ok(StoredBackup { id, bytes: sent.bytes })
     }
 
     async fn send_parts(&self, id: BackupId, state: Box<dyn Frozen>, sent: &mut Sent) -> Result<(), String> {
@@ -171,6 +205,28 @@ impl Uploader {
         }
 
         self.objects.put(self.cluster, name, object).await
+    }
+}
+
+fn failed(why: impl Display) -> String {
+    format!("a full backup has failed: {why}")
+}
+
+/// The state in a backup file.
+struct FromFile(RefCell<ArchiveReader>);
+
+impl Frozen for FromFile {
+    fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
+        let mut chunk = vec![0; 64 << 10];
+        let mut at = 0;
+        loop {
+            let read = self.0.borrow_mut().read_at(at, &mut chunk)?;
+            if read == 0 {
+                return Ok(());
+            }
+            out.put(&chunk[..read])?;
+            at += read as u64;
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use crate::{
         format::Fingerprint,
         names::{Name, SegmentName},
     },
-    cluster::Estimate,
+    formation::Estimate,
 };
 
 /// A segment is uploaded early once it has this size.

@@ -32,7 +32,7 @@ use std::{
 use quorate_core::{RoleKind, StateMachine, Term};
 use quorate_runtime_tokio::{self as runtime, AnyMachine};
 use tokio::{
-    sync::Notify,
+    sync::{Notify, watch},
     time::{Instant, sleep, timeout, timeout_at},
 };
 use tracing::warn;
@@ -43,9 +43,9 @@ use super::{
     objects::Objects,
 };
 use crate::{
-    cluster::{Survey, WallClock},
     confirm::Step,
     env::{BoxedFuture, space::Space},
+    formation::{Survey, WallClock},
     problem::Backoff,
 };
 use progress::Job;
@@ -100,6 +100,8 @@ pub struct Uploader {
     clock: WallClock,
     times: Arc<CommitTimes>,
     state: Mutex<State>,
+    /// Whether the node's state can be trusted.
+    has_begun: watch::Sender<bool>,
     /// Notified when a full backup may have become due.
     changed: Notify,
     /// Notified when the node is about to shut down.
@@ -120,6 +122,8 @@ struct State {
     backup_needed_at: u64,
     /// Since when the leader has known that there is none.
     lacks_backup_since: Option<Instant>,
+    /// A backup file that has yet to be [added](Uploader::add_file).
+    file: Option<PathBuf>,
 
     /// Since when this node has been in charge of the uploads, and whether it has checked the archive since.
     in_charge_since: Option<Instant>,
@@ -177,18 +181,22 @@ impl Uploader {
             clock: WallClock::new(survey),
             times,
             state: Mutex::default(),
+            has_begun: watch::Sender::new(false),
             changed: Notify::new(),
             flushed: Notify::new(),
         }
     }
 
-    /// Keeps the archive until the node stops.
-    pub fn run(&self) -> BoxedFuture<'_, ()> {
-        self.run_on(&())
+    /// Call it once the node's state can be trusted.
+    pub(crate) fn begin(&self) {
+        self.has_begun.send_replace(true);
     }
 
-    pub(crate) fn run_on<'a>(&'a self, host: &'a dyn Host) -> BoxedFuture<'a, ()> {
+    /// Keeps the archive from the [beginning](Uploader::begin) until the node stops.
+    pub(crate) fn run<'a>(&'a self, host: &'a dyn Host) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
+            _ = self.has_begun.subscribe().wait_for(|has_begun| *has_begun).await;
+
             tokio::select! {
                 biased;
                 _ = self.raft.stopped() => {}
@@ -222,6 +230,7 @@ impl Uploader {
                 || [Job::Log, Job::Backup].iter().any(|job| self.state().errors.contains_key(job));
             self.wait_until(deadline, &|| !awaits_backup() || has_failed()).await;
 
+            self.wait_until(deadline, &|| !self.has_file_to_add()).await;
             self.flushed.notify_one();
 
             let is_uploaded = self.state().uploaded >= commit;
@@ -236,7 +245,8 @@ impl Uploader {
         })
     }
 
-    fn flush_through(&self, index: u64) -> BoxedFuture<'_, ()> {
+    /// Waits briefly until the entries up to `index` are uploaded, if that is this node's job.
+    pub(crate) fn flush_through(&self, index: u64) -> BoxedFuture<'_, ()> {
         Box::pin(async move {
             {
                 let mut state = self.state();
@@ -284,6 +294,11 @@ impl Uploader {
                 next_check = Instant::now() + self.interval * intervals;
             }
 
+            if self.has_file_to_add() {
+                let result = self.upload_file(host).await;
+                self.report(Job::File, result);
+            }
+
             if self.may_write() {
                 let due = self.due_backup(host);
                 let result = match due {
@@ -305,11 +320,16 @@ impl Uploader {
                 }
             } else if self.term_as_leader().is_none() {
                 // Only a leader backs up and prunes, so no later success would clear those errors.
-                self.state().errors.retain(|job, _| matches!(job, Job::Check | Job::Log));
+                self.state().errors.retain(|job, _| matches!(job, Job::Check | Job::Log | Job::File));
             }
 
             let _timed_out = timeout(self.interval.min(MAX_PAUSE), self.changed.notified()).await;
         }
+    }
+
+    fn has_file_to_add(&self) -> bool {
+        let state = self.state();
+        state.file.is_some() && state.is_prepared && !state.is_forked
     }
 
     fn may_write(&self) -> bool {

@@ -23,6 +23,8 @@ const ADVICE: &str = "Check that the bucket responds and has room, and that all 
 pub(super) enum Job {
     Log,
     Backup,
+    /// The upload of the state from before a switch.
+    File,
     Check,
     Prune,
 }
@@ -40,7 +42,7 @@ pub struct Progress {
 
 impl Progress {
     pub(crate) fn problem(&self) -> Option<Problem> {
-        Some(Problem::new(ProblemKind::Archive, self.error.clone()?, ADVICE))
+        Some(Problem::new(ProblemKind::Backup, self.error.clone()?, ADVICE))
     }
 }
 

@@ -21,7 +21,7 @@ use crate::{
         format::{Mark, TOLERANCE},
         names::{UNKNOWN_TIME, micros},
     },
-    cluster::Estimate,
+    formation::Estimate,
 };
 
 /// Beyond this number, the older half of the spans are joined in pairs.

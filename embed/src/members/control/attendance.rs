@@ -78,6 +78,7 @@ impl Attendance {
                 contact: record.contact,
                 lasted: record.since.elapsed(),
                 is_in_sync: record.keeps_up && is_in_sync(leader, id) && !unproven.contains(&id.0),
+                has_full_disk: list.has_full_disk(id.0),
             })
         };
         self.members.iter().filter_map(describe).collect()

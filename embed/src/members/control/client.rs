@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use quorate_core::NodeId;
+use quorate_core::{NodeId, Status};
 use quorate_runtime_tokio::{AnyMachine, Node, ProposeError, ReadError};
 use tokio::time::sleep;
 use tracing::debug;
 
 use super::erased::{AnyRegistry, RegistryType};
-use crate::members::{Change, Kind, MemberList, MembershipError, Receipt, Registry, Request, Update};
+use crate::members::{
+    Beginning, Change, Kind, MemberList, MembershipError, RaftMembers, Receipt, Registry, Request, Update,
+};
 
 /// How often to check whether a request has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -66,15 +68,35 @@ impl Client {
 
     /// Proposes a change once. See [`Update::term`].
     pub(crate) async fn propose(&self, term: u64, change: Change) -> Result<Receipt, UpdateError> {
+        self.submit(term, change, None).await
+    }
+
+    /// Gives the list to this cluster, with the committed membership in `raft`. If it has belonged to another, this begins
+    /// a timeline. Returns whether it was applied.
+    pub(crate) async fn initialize(&self, raft: &Status, beginning: Beginning) -> bool {
+        if raft.membership_index > raft.commit {
+            return false;
+        }
+
+        let members = RaftMembers::of(raft.membership_index, &raft.membership);
+        self.submit(raft.term.0, Change::Initialize(members), Some(beginning)).await.is_ok()
+    }
+
+    async fn submit(
+        &self,
+        term: u64,
+        change: Change,
+        beginning: Option<Beginning>,
+    ) -> Result<Receipt, UpdateError> {
         let protocol = self.registry.oldest_protocol;
-        let update = Update { cluster: self.cluster, term, change: Some(change), protocol };
+        let update = Update { cluster: self.cluster, term, change: Some(change), protocol, beginning };
         let reply = self.node.propose((self.registry.command)(&update)).await?;
         Ok((self.registry.result)(reply)?)
     }
 
     /// Proposes a change and returns whether it was applied. After a failure, any controller that still finds
     /// it necessary retries it.
-    pub(super) async fn attempt(&self, term: u64, change: Change) -> bool {
+    pub(crate) async fn attempt(&self, term: u64, change: Change) -> bool {
         let result = self.propose(term, change).await;
         if let Err(why) = &result {
             debug!(node = %self.node.id(), %why, "member update failed");

@@ -9,7 +9,6 @@ use crate::members::{self, MemberList, MembershipError, Receipt, Record, Update}
 pub(crate) trait AnyRegistry {
     fn supported_protocol(&self) -> u32;
     fn check_joiner(&self, record: &Record) -> Result<(), String>;
-    fn has_accepted_writes(&self, cluster: u64) -> bool;
     fn may_vote(&self, id: u64) -> bool;
     fn member_list(&self) -> &MemberList;
 }
@@ -21,10 +20,6 @@ impl<M: members::Registry> AnyRegistry for M {
 
     fn check_joiner(&self, record: &Record) -> Result<(), String> {
         members::Registry::check_joiner(self, record)
-    }
-
-    fn has_accepted_writes(&self, cluster: u64) -> bool {
-        members::Registry::has_accepted_writes(self, cluster)
     }
 
     fn may_vote(&self, id: u64) -> bool {

@@ -10,10 +10,12 @@
 //! | `seats`, `attendance` | Decides which members vote, from how long each has been silent | The leader |
 //! | `peers` | Syncs the transport with the list, and detects this node's removal | Every node |
 //! | `client` | Reads the list, submits updates and waits for their outcome | The caller |
+//! | `clock` | The time with which a timeline begins | |
 //! | `erased` | Hides the state machine's type from all of these | |
 
 mod attendance;
 mod client;
+mod clock;
 mod erased;
 mod peers;
 mod policy;
@@ -33,6 +35,8 @@ use crate::problem::{Problems, Supervisor};
 
 pub use client::outcome;
 pub(crate) use client::{Client, UpdateError};
+pub use clock::Clock;
+pub(crate) use clock::{SystemClock, micros};
 pub(crate) use erased::RegistryType;
 pub use peers::{Link, PeerControl, addresses};
 pub(crate) use reconcile::without_address;
@@ -74,6 +78,7 @@ pub struct Options {
     pub(crate) is_admitted: bool,
     /// Lets the leader demote and promote members by itself.
     pub(crate) seats: Option<Seats>,
+    pub(crate) clock: Option<Arc<dyn Clock>>,
 }
 
 impl Options {
@@ -92,6 +97,7 @@ impl Options {
             may_dial: None,
             is_admitted: false,
             seats: None,
+            clock: None,
         }
     }
 }
@@ -163,6 +169,7 @@ impl Controllers {
             may_dial,
             is_admitted,
             seats,
+            clock,
         } = options;
 
         // From here on, `configured` lists only the other members.
@@ -216,8 +223,17 @@ impl Controllers {
             let client = client.clone();
             let known = configured.clone();
             let policy = policy::Policy { max_learners, alone: matches!(peers, Peers::None) };
-            let reconcile =
-                move || reconcile::run(client.clone(), policy, seats, known.clone(), for_reconcile.clone());
+            let clock = clock.unwrap_or_else(|| Arc::new(SystemClock));
+            let reconcile = move || {
+                reconcile::run(
+                    client.clone(),
+                    policy,
+                    seats,
+                    known.clone(),
+                    clock.clone(),
+                    for_reconcile.clone(),
+                )
+            };
             let mut supervisor = supervisor("changes the members");
             async move { while supervisor.run(reconcile()).await.is_none() {} }
         });

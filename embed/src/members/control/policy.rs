@@ -4,7 +4,7 @@
 use quorate_core::{ChangeError, ChangeOp, NodeId};
 use quorate_runtime_tokio::NodeStatus;
 
-use crate::members::{Kind, MembershipError, Record, Request, host_ports};
+use crate::members::{Kind, MemberList, MembershipError, Record, Request, host_ports, wire::FullDisk};
 
 /// The leader's rules for membership changes.
 #[derive(Clone, Copy, Debug)]
@@ -24,12 +24,22 @@ pub(super) struct Learners<'a> {
     pub(super) standbys: &'a [u64],
     /// These have yet to show that their state is right.
     pub(super) unproven: &'a [u64],
+    /// A vote for one of these would make the cluster refuse growth.
+    pub(super) full_disks: &'a [FullDisk],
 }
 
-impl Learners<'_> {
-    /// Returns the new voters whose state is right.
+impl<'a> Learners<'a> {
+    pub(super) fn of(list: &'a MemberList, unproven: &'a [u64]) -> Self {
+        Self { joining: &list.joining, standbys: &list.standbys, unproven, full_disks: &list.full_disks }
+    }
+
+    fn may_vote(&self, id: u64) -> bool {
+        !self.unproven.contains(&id) && self.full_disks.iter().all(|full| full.id != id)
+    }
+
+    /// Returns the new voters whose state is right, and that have room.
     pub(super) fn proven(&self) -> impl Iterator<Item = NodeId> {
-        self.joining.iter().filter(|id| !self.unproven.contains(id)).copied().map(NodeId)
+        self.joining.iter().filter(|id| self.may_vote(**id)).copied().map(NodeId)
     }
 
     /// Returns the step that promotes a new voter, if one is ready.
@@ -127,8 +137,7 @@ fn decide_promotion(id: NodeId, learners: Learners<'_>, leader: &NodeStatus) -> 
     }
 
     // A voter that lags could hold up commits (dissertation 4.2.1). Only a confirmed state gets a vote (decision 51).
-    let is_proven = !learners.unproven.contains(&id.0);
-    if is_in_sync(leader, id) && is_proven {
+    if is_in_sync(leader, id) && learners.may_vote(id.0) {
         Decision::Change(ChangeOp::Promote(id))
     } else {
         Decision::Refuse(MembershipError::LearnerNotReady)
@@ -248,7 +257,7 @@ mod tests {
             stopped: false,
         };
         let answering = others.iter().map(|(id, _)| NodeId(*id)).collect();
-        NodeStatus { raft, answering, counts: Counts::default() }
+        NodeStatus { raft, answering, has_damaged_snapshot: false, counts: Counts::default() }
     }
 
     fn of(voters: u64, ops: &[ChangeOp]) -> Membership {
@@ -344,9 +353,11 @@ mod tests {
         );
 
         let status = leader(of(3, &[ChangeOp::AddLearner(four)]), &[(4, 50_000)]);
-        let unproven = Learners { joining: &[4], standbys: &[], unproven: &[4] };
+        let unproven = Learners { joining: &[4], unproven: &[4], ..Learners::default() };
         assert_eq!(unproven.promotion(&status), None);
         assert_eq!(Learners { unproven: &[], ..unproven }.promotion(&status), Some(ChangeOp::Promote(four)));
+        let full = Learners { unproven: &[], full_disks: &[FullDisk { id: 4, is_voter: false }], ..unproven };
+        assert_eq!(full.promotion(&status), None);
 
         let decide = |kind: Kind, id| {
             let request = Request { kind: kind.into(), id, ..Request::default() };

@@ -5,7 +5,7 @@
 //! membership satisfies it, so a new leader continues where the previous one stopped. Updates carry the leader's term,
 //! so those of a deposed leader are rejected.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use quorate_core::{ChangeOp, MembershipChange, NodeId, RoleKind};
 use quorate_runtime_tokio::{ControlError, NodeStatus};
@@ -13,14 +13,15 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::{
-    Client, RETRY,
+    Client, Clock, RETRY,
     attendance::Attendance,
     erased::unproven,
+    micros,
     policy::{Decision, Learners, Policy, after_refusal, replaced_by},
     seats::{Seats, Step},
     view::{View, Views, newest},
 };
-use crate::members::{Change, MemberList, Outcome, RaftMembers, Record, Request};
+use crate::members::{Beginning, Change, MemberList, Outcome, Record, Request};
 
 /// Delay after a successful step, to let it take effect.
 const STEP_DELAY: Duration = Duration::from_millis(20);
@@ -32,6 +33,7 @@ pub(super) async fn run(
     policy: Policy,
     seats: Option<Seats>,
     known: Vec<Record>,
+    clock: Arc<dyn Clock>,
     mut views: Views,
 ) {
     let mut leadership = client.node.leadership();
@@ -44,8 +46,7 @@ pub(super) async fn run(
         let is_leader = current.role == RoleKind::Leader;
 
         let list = &view.list;
-        let learners =
-            Learners { joining: &list.joining, standbys: &list.standbys, unproven: &view.unproven };
+        let learners = Learners::of(list, &view.unproven);
         let has_proven_joiner = learners.proven().next().is_some();
         let must_promote = has_proven_joiner && promotes;
         let has_work = !client.is_initialized(list)
@@ -54,7 +55,7 @@ pub(super) async fn run(
             || without_address(list, &known).is_some();
 
         if is_leader && has_work {
-            let has_succeeded = step(&client, current.term.0, policy, promotes, &known).await;
+            let has_succeeded = step(&client, current.term.0, policy, promotes, &known, &*clock).await;
             sleep(if has_succeeded { STEP_DELAY } else { RETRY }).await;
             continue;
         }
@@ -112,27 +113,30 @@ async fn fill_seats(client: &Client, seats: Seats, view: &View, attendance: &mut
 }
 
 /// Performs one step. Returns `false` if it must be retried later.
-async fn step(client: &Client, term: u64, policy: Policy, promotes: bool, known: &[Record]) -> bool {
+async fn step(
+    client: &Client,
+    term: u64,
+    policy: Policy,
+    promotes: bool,
+    known: &[Record],
+    clock: &dyn Clock,
+) -> bool {
     // A linearizable read sees everything earlier leaders committed, so no finished step is repeated.
     let read = client.read(|registry| (registry.member_list().clone(), unproven(registry)));
     let Ok((list, unproven)) = read.await else { return false };
     let Ok(status) = client.node.status().await else { return false };
 
     if !client.is_initialized(&list) {
-        // The list reflects only committed memberships.
-        let raft = &status.raft;
-        if raft.membership_index > raft.commit {
-            return false;
-        }
-        let members = RaftMembers::of(raft.membership_index, &raft.membership);
-        return client.attempt(term, Change::Initialize(members)).await;
+        let now = micros(clock.wall());
+        let is_in_term = status.raft.term.0 == term;
+        return is_in_term && client.initialize(&status.raft, Beginning { requested_at: now, now }).await;
     }
 
     if let Some(record) = without_address(&list, known) {
         return client.attempt(term, Change::PublishOnBehalf(record.clone())).await;
     }
 
-    let learners = Learners { joining: &list.joining, standbys: &list.standbys, unproven: &unproven };
+    let learners = Learners::of(&list, &unproven);
     let Some(request) = &list.pending else {
         return promote_joiner(client, learners, &status, promotes).await;
     };

@@ -41,6 +41,7 @@ pub(super) struct Member {
     pub(super) lasted: Duration,
     /// It keeps up with the log, and has shown that its state is right.
     pub(super) is_in_sync: bool,
+    pub(super) has_full_disk: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -116,11 +117,15 @@ impl Seats {
             voters().filter(|voter| voter.contact != Contact::Answering).max_by_key(|voter| voter.silence());
         let is_overdue = |voter: &Member| voter.silence() >= self.timeouts(SWAP_AFTER);
 
+        // With a vote, a full disk would make the cluster refuse growth. A new member need not wait for room to serve.
+        let ready = || others.iter().filter(|member| self.is_ready(member));
+        if let Some(full) = ready().find(|member| member.has_full_disk && member.seat == Seat::Joining) {
+            return Some(Step::Request(Kind::StandBy, full.id));
+        }
+
         // A new member goes before a standby.
-        let ready = others
-            .iter()
-            .filter(|member| self.is_ready(member))
-            .min_by_key(|member| member.seat != Seat::Joining);
+        let ready =
+            ready().filter(|member| !member.has_full_disk).min_by_key(|member| member.seat != Seat::Joining);
         if let Some(ready) = ready {
             let promotion = ChangeOp::Promote(ready.id);
 
@@ -217,6 +222,7 @@ mod tests {
             contact: if seconds < 0 { Contact::Silent } else { Contact::Answering },
             lasted: Duration::from_secs(seconds.unsigned_abs()),
             is_in_sync: true,
+            has_full_disk: false,
         }
     }
 
@@ -236,6 +242,16 @@ mod tests {
         assert_eq!(with_third(-2), None);
         assert_eq!(with_third(-6), Some(Step::Request(Kind::StandBy, NodeId(3))));
         assert_eq!(with_third(-100), Some(Step::Change(vec![Demote(NodeId(3)), Promote(NodeId(4))])));
+    }
+
+    #[test]
+    fn a_member_with_a_full_disk_stands_by() {
+        let beside_dead_voter = |seat| {
+            let full = Member { has_full_disk: true, ..member(4, seat, 100) };
+            SEATS.decide(&[member(2, Voter, 1), member(3, Voter, -100), full])
+        };
+        assert_eq!(beside_dead_voter(Joining), Some(Step::Request(Kind::StandBy, NodeId(4))));
+        assert_eq!(beside_dead_voter(Standby), None);
     }
 
     #[test]

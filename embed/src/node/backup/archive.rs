@@ -1,22 +1,23 @@
-//! Runs the [`Uploader`](crate::archive::Uploader) of an application's node.
+//! What an application's node tells the uploader of its archive.
+
+use std::sync::Arc;
 
 use crate::{archive::Host, confirm::Step, env::space::Space, node::shared::NodeShared};
 
-struct NodeHost<'a> {
-    node: &'a NodeShared,
+pub(in crate::node) struct NodeHost {
+    node: Arc<NodeShared>,
     /// The log up to here may come from a release that has been rolled back.
     adopted_at: u64,
 }
 
-impl NodeShared {
-    pub(in crate::node) async fn keep_archive(&self) {
-        let Some(uploader) = &self.uploader else { return };
-        let adopted_at = if self.policy.adopts { self.raft.progress().borrow().applied.0 } else { 0 };
-        uploader.run_on(&NodeHost { node: self, adopted_at }).await;
+impl NodeHost {
+    pub(in crate::node) fn new(node: Arc<NodeShared>) -> Self {
+        let adopted_at = if node.policy.adopts { node.raft.progress().borrow().applied.0 } else { 0 };
+        Self { node, adopted_at }
     }
 }
 
-impl Host for NodeHost<'_> {
+impl Host for NodeHost {
     fn replaced_at(&self) -> u64 {
         let obsolete = self.node.monitor.standing().count.obsolete;
         obsolete.max(self.adopted_at)
@@ -31,7 +32,7 @@ impl Host for NodeHost<'_> {
     }
 
     fn space(&self) -> Option<Space> {
-        let measured = self.node.last_measurement();
+        let measured = self.node.operations.space.ledger();
         measured.filter(|_| self.node.kind.is_on_disk()).map(|measured| measured.state)
     }
 }

@@ -1,13 +1,9 @@
-//! Scheduled and continuous backups, and recovery from a lost quorum.
+//! What an application adds to the [cluster's backups](crate::cluster), and recovery from a lost quorum.
 
 mod archive;
-mod directory;
-mod local;
+mod copies;
 mod recovery;
-mod room;
-mod schedule;
 
+pub(super) use archive::NodeHost;
 pub(crate) use recovery::holds_application;
 pub use recovery::{Recovery, verify_state};
-pub(super) use room::LeavingRoom;
-pub use schedule::{Progress, Schedule};

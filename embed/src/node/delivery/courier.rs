@@ -291,7 +291,7 @@ impl Courier {
     }
 
     fn report(&self, source: &'static str, what: String, advice: &str) {
-        self.node.monitor.problems.note(source, Problem::new(ProblemKind::Delivery, what, advice));
+        self.node.monitor.problems.note(source, Problem::new(ProblemKind::Task, what, advice));
     }
 
     fn retries(&self) -> MutexGuard<'_, BTreeSet<Retry>> {

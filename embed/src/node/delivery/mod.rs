@@ -92,7 +92,7 @@ impl<S: Typed<Command: Send, Reply: Send>> Node<S> {
     ///   unless it writes more than it removes.
     /// - `send` makes one attempt, with an item's id. If it returns an error, panics or times out, the item is retried
     ///   after a pause, and others go on meanwhile. From the third failure on, the leader's
-    ///   [status](crate::ProblemKind::Delivery) reports that. It runs as a tokio task, so move a blocking call into
+    ///   [status](crate::ProblemKind::Task) reports that. It runs as a tokio task, so move a blocking call into
     ///   `spawn_blocking`.
     ///
     /// The returned future holds a handle, so stop the node with [`Node::shutdown`].

@@ -152,7 +152,7 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
     fn rehearse(machine: &DiskMachine<E>, switch: Switch, twice: bool) -> Result<(), String> {
         // Without a copy to migrate, only the timers can be checked.
         let Some(mut copy) = machine.opened.scratch() else {
-            return rehearsal::check_timers::<OnDisk<E>>(&machine.executor.timeline, true);
+            return rehearsal::check_timers::<OnDisk<E>>(&machine.executor.timing, true);
         };
         rehearsal::migrate::<OnDisk<E>>(&machine.executor, &mut copy, switch.clone())?;
 
@@ -163,7 +163,7 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
     }
 
     fn check_timers(machine: &DiskMachine<E>) -> Result<(), String> {
-        rehearsal::check_timers::<OnDisk<E>>(&machine.executor.timeline, false)
+        rehearsal::check_timers::<OnDisk<E>>(&machine.executor.timing, false)
     }
 
     fn check_release(
@@ -187,8 +187,13 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         machine.executor.sinks().map(SinksRef)
     }
 
+    fn rebuild_indexes(machine: &mut DiskMachine<E>) -> Result<(), StateError> {
+        machine.opened.engine.managed_mut().map_or(Ok(()), super::Managed::rebuild_indexes)
+    }
+
     fn configure(machine: &mut DiskMachine<E>, settings: Settings) {
         machine.executor.version = settings.version;
+        machine.executor.floor = settings.floor;
         if let Some(managed) = machine.opened.engine.managed_mut() {
             managed.configure(settings);
         }

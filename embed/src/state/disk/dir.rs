@@ -17,7 +17,7 @@ use crate::{
     error::{Error, Result, Stopped},
     format::codec::Declined,
     problem::{Problem, ProblemKind},
-    state::{Damaged, Engine, Flag, Monitor, Timeline},
+    state::{Damaged, Engine, Flag, Monitor, Timing},
 };
 
 /// The data of a checkpoint is this byte, a [`Record`], and the CRC-32C of both as 4 little-endian bytes.
@@ -60,7 +60,7 @@ struct Record {
     #[prost(uint64, tag = "4")]
     index: u64,
     #[prost(bytes = "vec", tag = "5")]
-    timeline: Vec<u8>,
+    timing: Vec<u8>,
     #[prost(bytes = "bytes", tag = "6")]
     wrappers: Bytes,
 }
@@ -68,7 +68,7 @@ struct Record {
 /// What a checkpoint holds besides the application's state.
 pub(crate) struct Saved {
     pub(super) at: LogId,
-    pub(super) timeline: Timeline,
+    pub(super) timing: Timing,
     pub(super) wrappers: Bytes,
 }
 
@@ -192,9 +192,7 @@ impl EngineDir {
 
         let saved = match engine.checkpoint_data()? {
             Some(data) => decode(&data, identities)?,
-            None if is_unfinished => {
-                Saved { at: LogId::ZERO, timeline: Timeline::NEW, wrappers: Bytes::new() }
-            }
+            None if is_unfinished => Saved { at: LogId::ZERO, timing: Timing::NEW, wrappers: Bytes::new() },
             None => return Err(Damaged("it has files, but no checkpoint".into()).into()),
         };
         let opened = Opened { engine, dir: self.clone(), is_unfinished, lock };
@@ -205,7 +203,7 @@ impl EngineDir {
     pub(super) fn encode(
         &self,
         at: LogId,
-        timeline: &Timeline,
+        timing: &Timing,
         wrappers: Vec<u8>,
     ) -> Result<Vec<u8>, StateError> {
         let mut record = Record {
@@ -213,10 +211,10 @@ impl EngineDir {
             node: self.owner.node.0,
             term: at.term.0,
             index: at.index.0,
-            timeline: Vec::new(),
+            timing: Vec::new(),
             wrappers: wrappers.into(),
         };
-        timeline.write(&mut record.timeline)?;
+        timing.write(&mut record.timing)?;
 
         let mut data = vec![FORMAT];
         record.encode(&mut data)?;
@@ -255,7 +253,7 @@ impl EngineDir {
 
         error!("the state in {dir} is damaged: {error}. It is being replaced by a peer's; check the disk");
         let what = format!("the state in {dir} was found damaged: {error}");
-        self.monitor.problems.note("repair", Problem::new(ProblemKind::Damaged, what, "Check the disk"));
+        self.monitor.problems.note("repair", Problem::new(ProblemKind::Diverged, what, "Check the disk"));
         self.monitor.report_damage();
     }
 
@@ -274,7 +272,7 @@ impl EngineDir {
         let problems = &self.monitor.problems;
         let Some(damage) = damage else {
             if !self.monitor.has_idle_damage.get() {
-                problems.clear("idle", ProblemKind::Damaged);
+                problems.clear("idle", ProblemKind::Diverged);
             }
             return;
         };
@@ -287,7 +285,7 @@ impl EngineDir {
         } else {
             "The node stops if it needs those rows. Check the disk, and restore a backup"
         };
-        let problem = Problem::new(ProblemKind::Damaged, what, advice);
+        let problem = Problem::new(ProblemKind::Diverged, what, advice);
 
         let is_known = problems.list().contains(&problem) || self.monitor.has_idle_damage.get();
         if !is_known {
@@ -310,11 +308,11 @@ impl EngineDir {
 
         if self.monitor.has_idle_damage.get() {
             self.monitor.has_idle_damage.set(false);
-            self.monitor.problems.clear("idle", ProblemKind::Damaged);
+            self.monitor.problems.clear("idle", ProblemKind::Diverged);
 
             let what =
                 format!("the state in {} was found damaged, and replaced", self.files.path().display());
-            self.monitor.problems.note("repair", Problem::new(ProblemKind::Damaged, what, "Check the disk"));
+            self.monitor.problems.note("repair", Problem::new(ProblemKind::Diverged, what, "Check the disk"));
         }
         Ok(())
     }
@@ -330,22 +328,30 @@ fn repairing() -> Error {
     Error::Unavailable("this node is repairing its state; use another one".into())
 }
 
-fn decode(data: &[u8], identities: &[Identity]) -> Result<Saved, StateError> {
+/// Returns whose checkpoint has this `data`, and the last entry in it.
+pub(crate) fn checkpoint_position(data: &[u8]) -> Result<(Identity, LogId), StateError> {
+    let record = read_record(data)?;
+    let owner = Identity { cluster: record.cluster.into(), node: NodeId(record.node) };
+    Ok((owner, LogId::new(Term(record.term), Index(record.index))))
+}
+
+fn read_record(data: &[u8]) -> Result<Record, StateError> {
     let verified_body = match data.split_last_chunk() {
         Some((body, checksum)) if crc32c::crc32c(body) == u32::from_le_bytes(*checksum) => Some(body),
         Some(_) | None => None,
     };
-    let record = match verified_body.and_then(<[u8]>::split_first) {
-        Some((&FORMAT, record)) => Record::decode(record)?,
+    match verified_body.and_then(<[u8]>::split_first) {
+        Some((&FORMAT, record)) => Ok(Record::decode(record)?),
         Some((format, _)) => {
-            return Err(format!(
-                "its checkpoint has the unknown format {format}; run a newer release of quorate"
-            )
-            .into());
+            Err(format!("its checkpoint has the unknown format {format}; run a newer release of quorate")
+                .into())
         }
-        None => return Err(Damaged("the checksum of its checkpoint is wrong".into()).into()),
-    };
+        None => Err(Damaged("the checksum of its checkpoint is wrong".into()).into()),
+    }
+}
 
+fn decode(data: &[u8], identities: &[Identity]) -> Result<Saved, StateError> {
+    let record = read_record(data)?;
     let owner = Identity { cluster: record.cluster.into(), node: NodeId(record.node) };
     if !identities.contains(&owner) {
         return Err(format!(
@@ -356,6 +362,6 @@ fn decode(data: &[u8], identities: &[Identity]) -> Result<Saved, StateError> {
     }
 
     let at = LogId::new(Term(record.term), Index(record.index));
-    let timeline = Timeline::read(&mut &record.timeline[..])?;
-    Ok(Saved { at, timeline, wrappers: record.wrappers })
+    let timing = Timing::read(&mut &record.timing[..])?;
+    Ok(Saved { at, timing, wrappers: record.wrappers })
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use quorate_core::StateError;
 
+pub(crate) use crate::env::space::Usage;
 use crate::state::{Flag, keys::KeyStore};
 
 /// An engine that implements this can also be replaced while it is damaged, so its node need not stop.
@@ -32,6 +33,9 @@ pub trait Managed {
     /// Returns the work to do about once a second, on another thread.
     fn upkeep(&self, is_space_low: bool) -> Option<Upkeep>;
 
+    /// Builds the indexes that a recovery has left out.
+    fn rebuild_indexes(&mut self) -> Result<(), StateError>;
+
     fn declares_tables(&self) -> bool;
 
     /// Checks the release against a scratch copy of the state.
@@ -51,16 +55,7 @@ pub struct Settings {
     pub(crate) is_legacy: bool,
     /// Whether a voter's disk is nearly full.
     pub(crate) is_out_of_space: bool,
-}
-
-/// How a state uses its disk, in bytes.
-#[derive(Clone, Copy, Default, Debug)]
-pub struct Usage {
-    pub(crate) bytes: u64,
-    /// What it will take to store the changes so far.
-    pub(crate) needed: u64,
-    /// Free space within its files.
-    pub(crate) reusable: u64,
+    pub(crate) floor: crate::state::Floor,
 }
 
 #[derive(Clone, Copy)]

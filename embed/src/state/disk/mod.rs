@@ -1,6 +1,6 @@
 //! The [`StateMachine`] that runs an [`Engine`].
 //!
-//! Its snapshot is its [`Timeline`], [`HEADER`], and the engine's export.
+//! Its snapshot is its [`Timing`], [`HEADER`], and the engine's export.
 
 mod adapter;
 mod background;
@@ -24,7 +24,7 @@ use super::{
     keys::{Keys, Remembered},
     rehearsal,
     sinks::Sinks,
-    timeline::Timeline,
+    timing::Timing,
 };
 use crate::{
     env::{MachineContext, StateDir, state_dir::UNFINISHED},
@@ -36,7 +36,7 @@ use crate::{
 };
 use dir::{EngineDir, Opened, Saved};
 
-pub(crate) use dir::{DamagedPage, Rejected, is_damage};
+pub(crate) use dir::{DamagedPage, Rejected, checkpoint_position, is_damage};
 pub(crate) use managed::{Check, Managed, Settings, Upkeep, Usage};
 
 /// The marker, and the format's version.
@@ -68,7 +68,7 @@ impl<E: Engine> DiskMachine<E> {
     fn new(opened: Opened<E>, saved: Saved, sinks: Sinks<OnDisk<E>>) -> Self {
         let mut executor = Executor::NEW;
         executor.connect(sinks);
-        executor.restore::<OnDisk<E>>(saved.timeline);
+        executor.restore::<OnDisk<E>>(saved.timing);
 
         let machine =
             Self { opened, executor, resumed_at: saved.at, resumed_wrappers: saved.wrappers, is_dirty: true };
@@ -103,14 +103,14 @@ impl<E: Engine> DiskMachine<E> {
     /// Takes over the clock, the timers and the keys of a state in memory. `convert` returns each key's new reply.
     pub(crate) fn adopt(
         &mut self,
-        mut timeline: Timeline,
+        mut timing: Timing,
         convert: impl Fn(&[u8]) -> Bytes,
     ) -> Result<(), StateError> {
-        rehearsal::check_timers::<OnDisk<E>>(&timeline, true)?;
+        rehearsal::check_timers::<OnDisk<E>>(&timing, true)?;
 
-        // Tables keep the keys as rows, and any other engine leaves them in the timeline (decision 60).
+        // Tables keep the keys as rows, and any other engine leaves them in the `Timing` (decision 60).
         if let Some(managed) = self.opened.engine.managed_mut() {
-            let keys = mem::replace(&mut timeline.keys, Keys::NONE);
+            let keys = mem::replace(&mut timing.keys, Keys::NONE);
             for (key, remembered) in keys.iter() {
                 let reply = convert(&remembered.reply)[..].into();
                 managed.keys().insert(*key, Remembered { reply, ..*remembered })?;
@@ -118,12 +118,12 @@ impl<E: Engine> DiskMachine<E> {
         }
 
         self.is_dirty = true;
-        self.executor.restore::<OnDisk<E>>(timeline);
+        self.executor.restore::<OnDisk<E>>(timing);
         Ok(())
     }
 
     fn import(&mut self, input: &mut BufReader<impl std::io::Read>) -> Result<(), StateError> {
-        let timeline = Timeline::read(input)?;
+        let timing = Timing::read(input)?;
 
         let mut header = [0; HEADER.len()];
         input.read_exact(&mut header)?;
@@ -143,7 +143,7 @@ impl<E: Engine> DiskMachine<E> {
         self.opened.dir.note_replaced()?;
 
         self.publish_usage();
-        self.executor.restore::<OnDisk<E>>(timeline);
+        self.executor.restore::<OnDisk<E>>(timing);
         Ok(())
     }
 }
@@ -189,7 +189,7 @@ impl<E: Engine> StateMachine for DiskMachine<E> {
     ) -> Result<Option<PendingCheckpoint>, StateError> {
         let dir = self.opened.dir.clone();
         let lock = self.opened.lock.clone();
-        let data = dir.encode(at, &self.executor.timeline, data)?;
+        let data = dir.encode(at, &self.executor.timing, data)?;
         let finish = self.opened.engine.checkpoint(data).map_err(|error| dir.fail(&error))?;
         self.is_dirty = false;
         let is_unfinished = mem::take(&mut self.opened.is_unfinished);
@@ -216,7 +216,7 @@ impl<E: Engine> StateMachine for DiskMachine<E> {
         if self.executor.error.is_some() {
             return None;
         }
-        Some(self.opened.engine.state_hash() ^ self.executor.timeline.hash())
+        Some(self.opened.engine.state_hash() ^ self.executor.timing.hash())
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
@@ -228,7 +228,7 @@ impl<E: Engine> StateMachine for DiskMachine<E> {
 
         Some(Box::new(FrozenEngine {
             dir: self.opened.dir.clone(),
-            timeline: self.executor.timeline.clone(),
+            timing: self.executor.timing.clone(),
             export,
         }))
     }
@@ -251,7 +251,7 @@ impl<E> fmt::Debug for DiskMachine<E> {
 
 struct FrozenEngine {
     dir: Arc<EngineDir>,
-    timeline: Timeline,
+    timing: Timing,
     export: Result<Export, StateError>,
 }
 
@@ -273,7 +273,7 @@ impl Frozen for FrozenEngine {
 
         let export = self.export.as_ref().map_err(report)?;
         stream(out, |out| {
-            self.timeline.write(out)?;
+            self.timing.write(out)?;
             out.write_all(&HEADER)?;
             export(out).map_err(|error| report(&error))
         })

@@ -1,6 +1,7 @@
 //! The [`Adapter`] of a [`Service`].
 
 use bytes::Bytes;
+use quorate_core::Entry;
 use quorate_core::LogId;
 
 use super::{Machine, fallback::Fallback, snapshot};
@@ -11,6 +12,8 @@ use crate::{
         envelope::Envelope,
         names::{self, Names, Variant},
     },
+    problem::catch,
+    state::adapter::Trial,
     state::{
         Context, Replicate, Service, Typed,
         adapter::{Adapter, Failure, Kind, Parts, Reading, SinksRef, Switch},
@@ -47,6 +50,23 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
 
     fn frees_space(command: &A::Command) -> bool {
         A::frees_space(command)
+    }
+
+    fn encode_for_trial(command: &A::Command) -> Option<Bytes> {
+        format::encode_command(command).ok()
+    }
+
+    fn begin_trial(machine: &Machine<A>, entry: Entry) -> Option<Trial> {
+        // A clone of the executor tells no node of its steps.
+        let (mut app, mut executor) = (machine.app.clone(), machine.executor.clone());
+
+        let compare = move || {
+            let before = snapshot::size(&app, &executor.timing)?;
+            executor.execute::<A>(&mut app, &entry, false);
+            let after = snapshot::size(&app, &executor.timing)?;
+            executor.error.is_none().then(|| after.cmp(&before))
+        };
+        Some(Box::new(|| catch(compare).ok().flatten()))
     }
 
     fn encode(command: A::Command) -> Result<Bytes> {
@@ -117,7 +137,7 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
     }
 
     fn check_timers(machine: &Machine<A>) -> Result<(), String> {
-        rehearsal::check_timers::<A>(&machine.executor.timeline, false)
+        rehearsal::check_timers::<A>(&machine.executor.timing, false)
     }
 
     fn reset_clock(machine: &mut Machine<A>, entry: LogId, envelope: Envelope) {
@@ -131,6 +151,7 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
 
     fn configure(machine: &mut Machine<A>, settings: Settings) {
         machine.executor.version = settings.version;
+        machine.executor.floor = settings.floor;
     }
 
     fn export(machine: &Machine<A>) -> Result<Bytes, CodecError> {

@@ -94,7 +94,7 @@ impl<A: Service> Fallback<A> {
                 saved.executor.execute::<A>(&mut saved.app, &entry, false);
             }
             app.clone_from(&saved.app);
-            executor.timeline.clone_from(&saved.executor.timeline);
+            executor.timing.clone_from(&saved.executor.timing);
         });
 
         let is_restored = restored.is_ok() && saved.executor.error.is_none();

@@ -139,7 +139,7 @@ impl<S: Service> StateMachine for Machine<S> {
         }
 
         let fires_timers =
-            envelope.is_some_and(|envelope| self.executor.timeline.would_fire(command.id, envelope));
+            envelope.is_some_and(|envelope| self.executor.timing.would_fire(command.id, envelope));
         !fires_timers
     }
 
@@ -154,7 +154,7 @@ impl<S: Service> StateMachine for Machine<S> {
         if self.executor.error.is_some() {
             return None;
         }
-        Some(self.app.state_hash()? ^ self.executor.timeline.hash())
+        Some(self.app.state_hash()? ^ self.executor.timing.hash())
     }
 
     fn freeze(&self) -> Option<Box<dyn Frozen>> {
@@ -163,16 +163,16 @@ impl<S: Service> StateMachine for Machine<S> {
         }
         Some(Box::new(FrozenApp {
             app: self.app.clone(),
-            timeline: self.executor.timeline.clone(),
+            timing: self.executor.timing.clone(),
             options: self.snapshots,
         }))
     }
 
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
         self.fallback = Fallback::NONE;
-        let (app, timeline) = snapshot::restore(state, self.snapshots)?;
+        let (app, timing) = snapshot::restore(state, self.snapshots)?;
         self.app = app;
-        self.executor.restore::<S>(timeline);
+        self.executor.restore::<S>(timing);
         Ok(())
     }
 }

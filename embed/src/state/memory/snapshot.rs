@@ -1,4 +1,4 @@
-//! Writes and reads the snapshot of a [`Service`]: its [`Timeline`], optionally its hash, and its [encoding](codec).
+//! Writes and reads the snapshot of a [`Service`]: its [`Timing`], optionally its hash, and its [encoding](codec).
 //!
 //! The hash is [`SPLIT_HASH`], a length byte and a [`StateHash`].
 
@@ -21,7 +21,7 @@ use crate::{
         stream::{BUFFER_BYTES, Stream, stream},
     },
     legacy,
-    state::{Service, Timeline},
+    state::{Service, Timing},
 };
 
 /// The fewest and the most copies that [`varies`] decodes. Two copies of a map with two entries have the same order half
@@ -49,7 +49,7 @@ impl SnapshotOptions {
 
 pub(super) struct FrozenApp<A> {
     pub(super) app: A,
-    pub(super) timeline: Timeline,
+    pub(super) timing: Timing,
     pub(super) options: SnapshotOptions,
 }
 
@@ -58,7 +58,7 @@ impl<A: Service> Frozen for FrozenApp<A> {
         let SnapshotOptions { verify, store_hash, .. } = self.options;
         if !verify {
             return stream(out, |out| {
-                self.timeline.write(out)?;
+                self.timing.write(out)?;
                 Ok(codec::write(&self.app, out)?)
             });
         }
@@ -67,7 +67,7 @@ impl<A: Service> Frozen for FrozenApp<A> {
             format!("the log is kept, because the state would not survive a restart: {error}")
         })?;
 
-        stream(out, |out| Ok(self.timeline.write(out)?))?;
+        stream(out, |out| Ok(self.timing.write(out)?))?;
         if store_hash && let Some(hash) = hash {
             out.put(&[&[SPLIT_HASH][..], &hash.encode_length_delimited_to_vec()].concat())?;
         }
@@ -115,6 +115,25 @@ pub(super) fn read_back<A: Service>(app: &A) -> Result<(Bytes, Option<StateHash>
     ))
 }
 
+/// Returns about the size of a snapshot, or `None` if the state cannot be encoded.
+pub(super) fn size<A: Service>(app: &A, timing: &Timing) -> Option<usize> {
+    struct Counter(usize);
+
+    impl Sink for Counter {
+        fn put(&mut self, bytes: &[u8]) -> Result<(), StateError> {
+            self.0 += bytes.len();
+            Ok(())
+        }
+    }
+
+    let mut counter = Counter(0);
+    let written = stream(&mut counter, |out| {
+        timing.write(out)?;
+        Ok(codec::write(app, out)?)
+    });
+    written.ok().map(|()| counter.0)
+}
+
 fn hash_of<A: Service>(app: &A) -> Option<StateHash> {
     StateHash::of(|| app.state_hash())
 }
@@ -147,10 +166,10 @@ fn varies<A: Service, T: PartialEq>(bytes: &[u8], measure: impl Fn(&A) -> T) -> 
 pub(super) fn restore<A: Service>(
     source: &mut dyn Source,
     options: SnapshotOptions,
-) -> Result<(A, Timeline), StateError> {
+) -> Result<(A, Timing), StateError> {
     let mut stream = Stream::new(source);
     let mut input = BufReader::with_capacity(BUFFER_BYTES, &mut stream as &mut dyn Read);
-    let timeline = Timeline::read(&mut input);
+    let timing = Timing::read(&mut input);
     let is_on_disk = input.fill_buf().is_ok_and(|next| next.first() == Some(&ON_DISK));
     if is_on_disk {
         return Err(
@@ -164,7 +183,7 @@ pub(super) fn restore<A: Service>(
 
     // An error of the source is reported first, because it also makes the decoding fail.
     stream.finish()?;
-    let timeline = timeline.map_err(|error| format!("cannot decode the snapshot's timers: {error}"))?;
+    let timing = timing.map_err(|error| format!("cannot decode the snapshot's timers: {error}"))?;
     let app = app.map_err(|error| {
         format!(
             "cannot decode the snapshot: {error}; run a release of the application that understands it \
@@ -185,7 +204,7 @@ pub(super) fn restore<A: Service>(
         }
         error!("{changed}");
     }
-    Ok((app, timeline))
+    Ok((app, timing))
 }
 
 enum StoredHash {

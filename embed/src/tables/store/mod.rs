@@ -50,6 +50,7 @@ use layout::Sizes;
 use scrub::Scrub;
 use writer::Writer;
 
+pub(super) use opening::Inspection;
 pub(crate) use opening::verify_file;
 pub(super) use run::{Run, RunCursor};
 pub(super) use stored::Stored;

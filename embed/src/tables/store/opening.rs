@@ -2,7 +2,6 @@
 
 use std::{
     fs::File,
-    io,
     path::Path,
     sync::{Arc, OnceLock},
 };
@@ -85,13 +84,11 @@ pub(super) fn open(
 /// # Errors
 /// [Damage](crate::state::disk::is_damage), or an error of the disk.
 pub(crate) fn verify_file(state: &Path) -> Result<(), StateError> {
-    let file = match File::open(state.join(FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        opened => opened?,
-    };
+    if !state.join(FILE).try_exists()? {
+        return Ok(());
+    }
 
-    let raw: Arc<dyn StorageBackend> = Arc::new(FileBackend::new(file)?);
-    let mut inspection = Inspection::open(raw)?;
+    let mut inspection = Inspection::of_directory(state)?;
     inspection.verify_structure()?;
     inspection.verify_rows()
 }
@@ -191,12 +188,24 @@ fn count_rows(database: &Database) -> Result<Summary> {
 }
 
 /// A database of its own on a file, with its own cache. What it writes goes to memory.
-pub(super) struct Inspection(Opened);
+pub(in crate::tables) struct Inspection(Opened);
 
 impl Inspection {
     pub(super) fn open(raw: Arc<dyn StorageBackend>) -> Result<Self, StateError> {
         let overlay = Overlay::new(Box::new(Handle(raw)))?;
         Opened::new(Arc::new(overlay), SMALL_CACHE).map(Self)
+    }
+
+    pub(in crate::tables) fn of_directory(state: &Path) -> Result<Self, StateError> {
+        Self::open(Arc::new(FileBackend::new(File::open(state.join(FILE))?)?))
+    }
+
+    /// Returns the rows, which are read as they are used, and the data of the checkpoint.
+    pub(in crate::tables) fn contents(&self) -> Result<(View, Vec<u8>), StateError> {
+        let checkpoint =
+            read_checkpoint(self.0.database()?, &self.0.file)?.ok_or("the tables have no checkpoint")?;
+        let (layout, summary) = self.0.read_layout()?;
+        Ok((View::on(Arc::new(self.0.stored(layout, summary)?)), checkpoint.data))
     }
 
     /// Has redb check that each page is the one that its parent expects. Nothing else may write to the file meanwhile.

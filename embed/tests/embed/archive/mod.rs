@@ -82,7 +82,7 @@ async fn until_archived<S: Replicate>(archive: &Archive, node: &Node<S>) {
 async fn until_problem<S: Replicate>(node: &Node<S>, expected: &str) {
     until(async || {
         let problems = node.status().await.problems;
-        problems.iter().any(|problem| problem.kind == ProblemKind::Archive && problem.what.contains(expected))
+        problems.iter().any(|problem| problem.kind == ProblemKind::Backup && problem.what.contains(expected))
     })
     .await;
 }
@@ -147,9 +147,9 @@ async fn tables_are_archived_through_an_upgrade_and_up_to_a_shutdown() {
     let last = history().start_at(Moment::End).replay_tables::<TableBank>().unwrap();
     assert_eq!(last.read(|view| view.get(ACCOUNTS, "ada")).unwrap(), Some(3));
 
-    // A later release need not be able to replay the migration.
+    // A later release need not be able to replay the migration, so the states before and after it are archived.
     let node = within(place.builder().start_tables::<TableBank<SECOND_VERSION>>()).await.unwrap();
-    until(async || place.objects("full").len() == 2).await;
+    until(async || place.objects("full").len() == 3).await;
     until_archived(&place.archive(), &node).await;
     node.shutdown().await;
 
@@ -201,12 +201,23 @@ async fn a_missing_damaged_or_swapped_object_and_a_wrong_key_are_errors() {
 async fn an_unusable_archive_is_reported_and_delays_nothing() {
     let place = Place::new();
     fs::write(place.path("archive"), "").unwrap();
+
+    // Only an empty node waits for it, because it may hold the cluster that this node has lost.
+    let builder = place.builder();
+    let health = builder.health();
+    let is_waiting = async || format!("{:?}", health.status().await.problem).contains("can't create");
+    tokio::select! {
+        _ = builder.start(Counter::default()) => panic!("the node has not looked at its archive"),
+        () = until(is_waiting) => {}
+    }
+    within(quorate::builder(place.path("data")).start(Counter::default())).await.unwrap().shutdown().await;
+
     let node = place.counter(place.archive()).await;
     node.propose(1).await.unwrap();
     until_problem(&node, "can't create").await;
 
     fs::remove_file(place.path("archive")).unwrap();
-    until(async || !has_problem(&node, ProblemKind::Archive).await).await;
+    until(async || !has_problem(&node, ProblemKind::Backup).await).await;
     until_archived(&place.archive(), &node).await;
 
     // A directory that has disappeared is not created again.
@@ -399,14 +410,14 @@ async fn a_new_full_backup_leaves_no_gap_until_the_next_interval() {
     until(async || place.objects("full").len() == 1).await;
     node.shutdown().await;
 
-    // The migration comes after the first segment of this run, and causes a full backup.
+    // The migration comes after the first segment of this run, and causes a full backup on each side.
     let segments = place.objects("log").len();
     let builder = place.builder().archive(slow).switch_manually(true);
     let node = within(builder.start(Bank::<SECOND_VERSION>::default())).await.unwrap();
     until(async || place.objects("log").len() > segments).await;
     node.propose(deposit("ada", 1)).await.unwrap();
     node.switch_version().await.unwrap();
-    until(async || place.objects("full").len() == 2).await;
+    until(async || place.objects("full").len() == 3).await;
     place.archive().verify().unwrap();
 }
 

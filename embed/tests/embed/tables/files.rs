@@ -71,7 +71,7 @@ async fn a_damaged_row_reaches_no_caller_and_is_repaired_without_a_restart() {
             assert_eq!(append(node, 0).await, 50, "the reply of a sound replica");
         }
         until(async || node.raft().snapshot_counts().received > received && node.is_ready().await).await;
-        assert!(has_problem(node, ProblemKind::Damaged).await);
+        assert!(has_problem(node, ProblemKind::Diverged).await);
         assert_eq!(node.read(count).await.unwrap(), 50);
 
         cluster.restart([0]).await.unwrap();
@@ -152,13 +152,13 @@ async fn idle_damage_on_all_nodes_leaves_the_other_rows_available() {
     (0..3).for_each(|position| damage_rows(&cluster.dir(position)));
 
     for node in (0..3).map(|position| cluster.node(position)) {
-        until(async || has_problem(node, ProblemKind::Damaged).await).await;
+        until(async || has_problem(node, ProblemKind::Diverged).await).await;
     }
     sleep(Duration::from_secs(60)).await;
 
     for node in (0..3).map(|position| cluster.node(position)) {
         assert_eq!(node.read(|view| view.len(ROWS)).await.unwrap(), 50);
-        assert!(has_problem(node, ProblemKind::Damaged).await);
+        assert!(has_problem(node, ProblemKind::Diverged).await);
     }
 
     let dir = tempfile::tempdir().unwrap();
@@ -253,7 +253,7 @@ async fn a_node_without_peers_reports_idle_damage_and_serves_its_other_rows() {
     until_compacted(node).await;
 
     damage_rows(&cluster.dir(0));
-    until(async || has_problem(node, ProblemKind::Damaged).await).await;
+    until(async || has_problem(node, ProblemKind::Diverged).await).await;
     assert_eq!(node.read(|view| view.len(ROWS)).await.unwrap(), 50);
 }
 
@@ -397,9 +397,9 @@ async fn a_node_whose_log_is_older_than_its_state_replaces_itself() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_survivor_is_recovered_only_with_its_state() {
+async fn a_survivor_is_recovered_with_what_is_intact_of_its_state() {
     let mut cluster = cluster(3).await;
-    append(cluster.node(0), 3).await;
+    append(cluster.node(0), 500).await;
     for position in 0..3 {
         until_compacted(cluster.node(position)).await;
     }
@@ -410,11 +410,31 @@ async fn a_survivor_is_recovered_only_with_its_state() {
     let error = Recovery::inspect(cluster.dir(1)).unwrap_err().to_string();
     assert!(error.contains("state on disk is missing"), "{error}");
 
-    damage_rows(&cluster.dir(2));
-    let error = Recovery::inspect(cluster.dir(2)).unwrap_err().to_string();
-    assert!(error.contains("are damaged"), "{error}");
-
-    Recovery::inspect(cluster.dir(0)).unwrap().force_single().unwrap();
     tokio::time::resume();
-    assert_eq!(append(&open(&cluster.dir(0)).await.unwrap(), 1).await, 4);
+
+    // Intact tables need no store.
+    fs::write(cluster.dir(0).join("quorate.store"), [7; 20_000]).unwrap();
+    Recovery::inspect(cluster.dir(0)).unwrap().force_single().unwrap();
+    assert_eq!(append(&open(&cluster.dir(0)).await.unwrap(), 1).await, 501);
+
+    let path = cluster.dir(2).join("state/tables");
+    let mut bytes = fs::read(&path).unwrap();
+    bytes.chunks_mut(64).filter(|chunk| *chunk == [b'x'; 64]).step_by(2_000).for_each(|chunk| chunk[0] ^= 1);
+    fs::write(&path, &bytes).unwrap();
+
+    let recovery = Recovery::inspect(cluster.dir(2)).unwrap();
+    let warning = recovery.to_string();
+    recovery.force_single().unwrap();
+    assert_eq!(fs::read(cluster.dir(2).join("before-recovery-1/state/tables")).unwrap(), bytes);
+
+    for _ in 0..2 {
+        let node: super::JournalNode = open(&cluster.dir(2)).await.unwrap();
+        let kept = node.read(count).await.unwrap();
+        assert!((250..500).contains(&kept), "{kept}");
+        assert!(
+            warning.contains(&format!("{} of the 500 rows of the table `rows` are lost", 500 - kept)),
+            "{warning}"
+        );
+        node.shutdown().await;
+    }
 }

@@ -163,3 +163,28 @@ async fn a_release_that_omits_an_index_does_not_start() {
         "{error}"
     );
 }
+
+#[tokio::test]
+async fn a_recovery_of_damaged_tables_builds_their_indexes_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let node = open::<Directory<2>>(dir).await.unwrap();
+    let email = |id: u64| format!("{id:04}{}", "x".repeat(200));
+    node.propose((0..2_000).map(|id| (id, user(&email(id), 1))).collect()).await.unwrap().unwrap();
+    node.raft().snapshot().await.unwrap();
+    node.shutdown().await;
+
+    let mut bytes = std::fs::read(dir.join("state/tables")).unwrap();
+    bytes.chunks_mut(64).filter(|chunk| *chunk == [b'x'; 64]).step_by(1_000).for_each(|chunk| chunk[0] ^= 1);
+    std::fs::write(dir.join("state/tables"), bytes).unwrap();
+    quorate::backup::Recovery::inspect(dir).unwrap().force_single().unwrap();
+
+    let node = open::<Directory<2>>(dir).await.unwrap();
+    let read = node.read(move |view| {
+        let find = |id: &u64| view.find(Directory::<2>::USERS, ADDED, Some(email(*id))).keys().next();
+        let indexed: Vec<u64> = (0..2_000).filter_map(|id| find(&id)).collect();
+        (view.iter(PLAIN).map(|(id, _)| id).collect::<Vec<_>>(), indexed)
+    });
+    let (rows, indexed) = read.await.unwrap();
+    assert!(rows.len() > 1_000 && rows == indexed);
+}

@@ -51,6 +51,14 @@ impl Drive {
         filled
     }
 
+    /// Lets `change` work on the contents, durably and without faults. No process may be running.
+    pub(crate) fn edit<T>(&self, change: impl FnOnce(Mount) -> T) -> T {
+        let disk = self.copy();
+        let changed = change(Mount { disk: disk.clone(), process: Arc::default(), run: self.run.clone() });
+        lock(&self.state).replace(disk.copy(), true);
+        changed
+    }
+
     /// Returns a copy of the contents, like a volume snapshot.
     pub(crate) fn copy(&self) -> Disk {
         lock(&self.state).disk.copy()

@@ -98,9 +98,6 @@ pub(super) async fn deposit(world: &World, running: &Running) -> bool {
     };
     let had_switched = lock(&world.rollout).has_switched(running.key.cluster);
     let result = releases::deposit(&running.node, number).await;
-    if result.is_ok() {
-        lock(&world.history).written(running.key.cluster);
-    }
     if let Err(error @ Error::NeedsVersion { .. }) = &result {
         world.run.add_named(TOO_EARLY, 1);
         if had_switched {

@@ -43,6 +43,16 @@ pub(super) fn node_file(disk: &Disk) -> Vec<u8> {
     read.unwrap_or_default()
 }
 
+/// Replaces the node file atomically.
+pub(super) fn write_node_file(mount: &impl Directory, bytes: &[u8]) -> io::Result<()> {
+    let new = format!("{NODE_FILE}.new");
+    let file = mount.create(&new)?;
+    file.write(0, bytes)?;
+    file.sync_data()?;
+    mount.rename(&new, NODE_FILE)?;
+    mount.sync()
+}
+
 /// Deletes everything on `disk` except the node file.
 pub(super) fn delete_store(disk: &Disk) -> io::Result<()> {
     disk.list()?.iter().filter(|name| *name != NODE_FILE).try_for_each(|name| disk.remove(name))
@@ -137,12 +147,7 @@ impl environment::Disk for DataDir {
 
     fn write(&self, bytes: Vec<u8>) -> BoxFuture<io::Result<()>> {
         self.run(move |dir| {
-            let (mount, new) = (dir.mount(), format!("{NODE_FILE}.new"));
-            let file = mount.create(&new)?;
-            file.write(0, &bytes)?;
-            file.sync_data()?;
-            mount.rename(&new, NODE_FILE)?;
-            mount.sync()?;
+            write_node_file(&dir.mount(), &bytes)?;
             if dir.history().is_some_and(|mut history| history.observe(dir.server.slot, &bytes)) {
                 operator::ambush(&dir.world, dir.server.slot);
             }

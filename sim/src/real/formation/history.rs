@@ -7,8 +7,9 @@
 //!   enters an earlier cluster afterwards, unless another host has remembered that one since.
 //! - `identity`: An id of a cluster is given to one directory, which creates no second store after using the first.
 //! - `removal`: Only lost nodes are removed or replaced.
-//! - `split`: A node leaves its cluster for another only if that has acknowledged no deposit, and not for another
-//!   backup.
+//! - `split`: A node leaves its cluster for another only if its own has not begun, and both come from one backup.
+//! - `timeline`: A node stops for another cluster of its lineage only if that was restored or recovered later, and has
+//!   begun.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -56,6 +57,8 @@ struct NodeFile {
     members: Vec<Member>,
     #[prost(uint64, repeated, tag = "6")]
     planned_voters: Vec<u64>,
+    #[prost(bytes, optional, tag = "18")]
+    timeline: Option<Vec<u8>>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -69,7 +72,7 @@ struct Member {
 pub(super) struct Directory {
     file: NodeFile,
     /// Changes with every wipe. A copy keeps it.
-    lineage: u64,
+    serial: u64,
     /// The directory is a restored copy, and has not been given a new id since.
     is_copy: bool,
     /// The node whose store was restored here from a backup.
@@ -89,10 +92,12 @@ impl Directory {
 #[derive(Default)]
 struct Cluster {
     formed: u64,
+    /// The formed cluster that it descends from.
+    lineage: u64,
     /// The number of the backup that it was restored from.
     backup: Option<u64>,
-    /// It has acknowledged a deposit.
-    is_written: bool,
+    /// It was restored or recovered, and no node file has its timeline yet.
+    is_pending: bool,
     /// The slots in its first founder's peer list.
     listed: Vec<usize>,
     /// The founders' tokens, in the order of their ids.
@@ -108,13 +113,15 @@ pub(super) struct History {
     lists: Vec<Vec<usize>>,
     /// The slots that have lost data, and have not been given an id since.
     bereft: BTreeSet<usize>,
-    lineages: u64,
+    serials: u64,
     clusters: BTreeMap<u64, Cluster>,
     /// The last time that each slot stopped remembering each cluster.
     forgotten: BTreeMap<(usize, u64), u64>,
-    /// The lineage that each id was given to.
+    /// The directory that each id was given to.
     owners: BTreeMap<NodeKey, u64>,
     opened: BTreeSet<NodeKey>,
+    /// The nodes that have answered a client from their state.
+    served: BTreeSet<NodeKey>,
     /// The nodes that are known to have become voters, and not to have lost their vote since.
     voters: BTreeSet<NodeKey>,
     /// The index of each cluster's latest committed membership that is known.
@@ -130,15 +137,16 @@ impl History {
             run: run.clone(),
             lists_differ: hosts > plan.founders || plan.troubles.iter().any(|trouble| trouble.splits()),
             directories: (0..hosts as u64)
-                .map(|lineage| Directory { lineage, ..Directory::default() })
+                .map(|serial| Directory { serial, ..Directory::default() })
                 .collect(),
             lists: vec![Vec::new(); hosts],
             bereft: BTreeSet::new(),
-            lineages: hosts as u64,
+            serials: hosts as u64,
             clusters: BTreeMap::new(),
             forgotten: BTreeMap::new(),
             owners: BTreeMap::new(),
             opened: BTreeSet::new(),
+            served: BTreeSet::new(),
             voters: BTreeSet::new(),
             membership_indexes: BTreeMap::new(),
             lost: BTreeSet::new(),
@@ -157,6 +165,30 @@ impl History {
 
     pub(super) fn has_had_several_clusters(&self) -> bool {
         self.clusters.len() > 1
+    }
+
+    /// Returns the node in `slot`, if it has served.
+    pub(super) fn recoverable(&self, slot: usize) -> Option<NodeKey> {
+        self.directories[slot].node().filter(|node| self.served.contains(node))
+    }
+
+    /// Returns when the cluster was formed, restored or recovered.
+    pub(super) fn formed(&self, cluster: u64) -> u64 {
+        self.clusters[&cluster].formed
+    }
+
+    pub(super) fn lineage(&self, cluster: u64) -> u64 {
+        self.clusters.get(&cluster).map_or(cluster, |it| it.lineage)
+    }
+
+    /// Notes that the node in `slot` has stopped for a later timeline. Returns whether there is one.
+    pub(super) fn supersede(&mut self, slot: usize) -> bool {
+        let Some(node) = self.directories[slot].node() else { return false };
+        self.lost.insert(node);
+
+        let own = &self.clusters[&node.cluster];
+        let mut others = self.clusters.iter().filter(|(id, _)| **id != node.cluster);
+        others.any(|(_, it)| it.lineage == own.lineage && it.formed >= own.formed && !it.is_pending)
     }
 
     /// Returns whether every lost node of `cluster` has been removed.
@@ -217,6 +249,9 @@ impl History {
         let old = self.directories[slot].clone();
         self.directories[slot].file = file;
         let new = self.directories[slot].clone();
+        if let Some(cluster) = self.clusters.get_mut(&new.file.cluster) {
+            cluster.is_pending &= new.file.timeline.is_none();
+        }
         if let Some(node) = new.node().filter(|node| old.node() == Some(*node)) {
             let is_gone =
                 |member: &&Member| !new.file.members.is_empty() && !new.file.members.contains(member);
@@ -241,11 +276,11 @@ impl History {
 
     fn note_merge(&mut self, former: NodeKey, cluster: u64) {
         let left = &self.clusters[&former.cluster];
-        let backups = left.backup.zip(self.clusters.get(&cluster).and_then(|joined| joined.backup));
-        if left.is_written {
-            self.run.fail("split", format!("{former} leaves its cluster, which has acknowledged a deposit"));
-        } else if backups.is_some_and(|(left, joined)| left != joined) {
-            self.run.fail("split", format!("{former} joins a cluster that was restored from another backup"));
+        let joined = self.clusters.get(&cluster).and_then(|joined| joined.backup);
+        if !left.is_pending {
+            self.run.fail("split", format!("{former} leaves its cluster, which has begun"));
+        } else if left.backup.is_none() || left.backup != joined {
+            self.run.fail("split", format!("{former} joins a cluster that was not restored from its backup"));
         }
         self.lost.insert(former);
         self.run.add_named(MERGES, 1);
@@ -254,14 +289,14 @@ impl History {
     fn note_id(&mut self, slot: usize, node: NodeKey) {
         self.run.note(|| format!("slot {slot} becomes {node}"));
         self.directories[slot].since = self.run.now();
-        let Directory { file, lineage, is_copy, .. } = self.directories[slot].clone();
+        let Directory { file, serial, is_copy, .. } = self.directories[slot].clone();
         if self.clusters.contains_key(&node.cluster) {
             self.check_entry(slot, node.cluster);
         } else {
             self.note_formation(slot, node.cluster, file.founders.clone());
         }
-        match self.owners.insert(node, lineage) {
-            Some(owner) if owner != lineage => {
+        match self.owners.insert(node, serial) {
+            Some(owner) if owner != serial => {
                 self.run.fail(
                     "identity",
                     format!("slot {slot} becomes {node}, which another directory has been"),
@@ -304,8 +339,9 @@ impl History {
         self.voters.extend((1..=tokens.len() as u64).map(|id| NodeKey { cluster, id }));
         // A new cluster has no former selves to replace.
         self.bereft.clear();
-        self.clusters
-            .insert(cluster, Cluster { formed: self.run.now(), listed, tokens, ..Cluster::default() });
+        let formed =
+            Cluster { formed: self.run.now(), lineage: cluster, listed, tokens, ..Cluster::default() };
+        self.clusters.insert(cluster, formed);
     }
 
     fn check_entry(&self, slot: usize, cluster: u64) {
@@ -352,8 +388,8 @@ impl History {
         self.opened.insert(node);
     }
 
-    pub(super) fn written(&mut self, cluster: u64) {
-        self.clusters.entry(cluster).or_default().is_written = true;
+    pub(super) fn served(&mut self, node: NodeKey) {
+        self.served.insert(node);
     }
 
     /// Notes the membership that a node of `cluster` has.
@@ -394,19 +430,22 @@ impl History {
 
     pub(super) fn wipe(&mut self, slot: usize) {
         self.lose(slot);
-        self.directories[slot] = Directory { lineage: self.lineages, ..Directory::default() };
-        self.lineages += 1;
+        self.directories[slot] = Directory { serial: self.serials, ..Directory::default() };
+        self.serials += 1;
     }
 
-    /// Notes that `slot` now holds nothing but the store of `node`, restored from backup number `backup`.
-    pub(super) fn restore_backup(&mut self, slot: usize, node: NodeKey, backup: u64) {
+    /// Notes that `slot` now holds nothing but the store of `node`. Its data is from the cluster `source`, through the
+    /// backup with this number or through a recovery.
+    pub(super) fn fork(&mut self, slot: usize, node: NodeKey, source: u64, backup: Option<u64>) {
         self.wipe(slot);
         let (directory, now) = (&mut self.directories[slot], self.run.now());
         (directory.restored, directory.since) = (Some(node), now);
-        self.owners.insert(node, directory.lineage);
+        self.owners.insert(node, directory.serial);
         self.voters.insert(node);
-        self.clusters
-            .insert(node.cluster, Cluster { formed: now, backup: Some(backup), ..Cluster::default() });
+
+        let lineage = self.lineage(source);
+        let forked = Cluster { formed: now, lineage, backup, is_pending: true, ..Cluster::default() };
+        self.clusters.insert(node.cluster, forked);
     }
 
     pub(super) fn restore(&mut self, slot: usize, copy: Directory) {

@@ -19,6 +19,7 @@ use super::{
     history::{Directory, History, NodeKey},
     logs::SLOT,
     node::AnyNode,
+    offline::{self, Archive},
     operator,
     plan::{Plan, Trouble},
     port::{Port, Ports},
@@ -26,7 +27,6 @@ use super::{
     restore::Restore,
     rollback::{self, Rollback},
     rollout::Rollout,
-    splits::{self, Archive},
     state_dir::{watch_damage, with_state_of},
 };
 use crate::{
@@ -34,6 +34,9 @@ use crate::{
     report::timeline::Kind,
     rng::{Purpose, Rng},
 };
+
+/// A disk that is full, apart from its reserve.
+pub(super) const FULL_DISK: Space = Space { free: 100 << 20, capacity: 1 << 40 };
 
 /// Starts a release of the application in a process, on the host in a slot.
 pub(super) type Launch =
@@ -84,6 +87,8 @@ pub(super) struct HostState {
     pub(super) peers: Vec<String>,
     /// What happens to the disk before the next start.
     pub(super) mishap: Option<Mishap>,
+    /// No process starts before this time, unless the faults have stopped.
+    pub(super) away_until: u64,
     /// Whether a bit of its tables was flipped.
     pub(super) may_be_damaged: bool,
     /// Whether its disk has only the reserve left.
@@ -99,6 +104,7 @@ pub(super) enum Mishap {
     LoseStore,
     OldCopy(Backup),
     Restore(Arc<Archive>),
+    Recover,
     /// The tables are replaced by those on this disk, if it has any.
     OtherTables(Disk),
 }
@@ -278,6 +284,8 @@ impl World {
                 sleep(blackout).await;
             }
 
+            while lock(&host.state).away_until > run.now() && run.during_faults(operator::POLL).await {}
+
             self.suffer(slot);
             let process = host.server.boot();
             process.ended.unless(Box::pin(self.serve(slot, &process))).await;
@@ -339,7 +347,8 @@ impl World {
                 let mixed = with_state_of(&host.server.drive.copy(), &other);
                 host.server.drive.restore(&mixed.expect("a copy has no faults"));
             }
-            Mishap::Restore(archive) => splits::install(self, slot, &archive),
+            Mishap::Restore(archive) => offline::restore(self, slot, &archive),
+            Mishap::Recover => offline::recover(self, slot),
         }
     }
 
@@ -450,7 +459,7 @@ impl World {
 
     fn space_of(&self, slot: usize) -> Space {
         let is_full = self.hosts.get(slot).is_some_and(|host| lock(&host.state).is_disk_full);
-        Space { free: if is_full { 100 << 20 } else { 1 << 39 }, capacity: 1 << 40 }
+        if is_full { FULL_DISK } else { Space { free: 1 << 39, ..FULL_DISK } }
     }
 
     /// Checks that an injected fault explains why a node has stopped.
@@ -472,10 +481,22 @@ impl World {
                 self.run.fail("removal", format!("{what}; but its store is intact"));
             }
             Error::Stopped(Stopped::LostState(_)) => {}
-            Error::Stopped(Stopped::OtherCluster { .. } | Stopped::OtherBackup { .. })
+            Error::Stopped(Stopped::OtherCluster { .. })
                 if lock(&self.history).has_had_several_clusters() =>
             {
                 self.run.add_named(DEFEATS, 1);
+            }
+            Error::Stopped(Stopped::Superseded { .. }) => {
+                let has_later_timeline = lock(&self.history).supersede(slot);
+                if !has_later_timeline {
+                    self.run.fail("timeline", format!("{what}; but no later timeline has begun"));
+                }
+                self.run.add_named(DEFEATS, 1);
+
+                // The error says to start with an empty directory. Until then the operator may recover the node.
+                if self.run.calm.is_set() {
+                    lock(&self.hosts[slot].state).mishap.get_or_insert(Mishap::Wipe);
+                }
             }
             // The error says to start with an empty directory.
             Error::Stopped(Stopped::Removed(_)) => lock(&self.hosts[slot].state).mishap = Some(Mishap::Wipe),

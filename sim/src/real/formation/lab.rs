@@ -25,7 +25,7 @@ const MOST_SERVERS: usize = 5;
 
 /// Runs copies that list only each other, or nobody. They must be harmless whatever else fails.
 pub(super) async fn run_apart(world: &Arc<World>) {
-    if *lock(&world.lab_servers) < MOST_SERVERS {
+    if has_room(world) {
         run(world, &[]).await;
     }
 }
@@ -44,9 +44,7 @@ pub(super) fn some_hosts(world: &World, rng: &mut Rng) -> Vec<usize> {
 async fn run(world: &Arc<World>, originals: &[String]) {
     let mut rng = world.run.rng(Purpose::Operator);
     let copy = |original: usize| {
-        let mut servers = lock(&world.lab_servers);
-        let server = Server::new(&world.run, world.hosts.len() + *servers, 0);
-        *servers += 1;
+        let server = new_server(world);
         world.run.note(|| format!("slot {} is a copy of slot {original}", server.slot));
         server.drive.restore(&world.hosts[original].server.drive.copy());
         server
@@ -78,6 +76,16 @@ async fn run(world: &Arc<World>, originals: &[String]) {
     }
 }
 
-fn address(server: &Server) -> String {
+pub(super) fn new_server(world: &World) -> Arc<Server> {
+    let mut servers = lock(&world.lab_servers);
+    *servers += 1;
+    Server::new(&world.run, world.hosts.len() + *servers - 1, 0)
+}
+
+pub(super) fn has_room(world: &World) -> bool {
+    *lock(&world.lab_servers) < MOST_SERVERS
+}
+
+pub(super) fn address(server: &Server) -> String {
     format!("lab{}:7000", server.slot)
 }

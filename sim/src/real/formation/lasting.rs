@@ -11,7 +11,7 @@ use quorate_runtime_tokio::NodeStatus;
 
 use super::{
     bank,
-    hosts::{Mishap, Running, World},
+    hosts::{FULL_DISK, Mishap, Running, World},
     operator::{self, POLL},
     plan::Plan,
     releases,
@@ -60,12 +60,14 @@ enum Fault {
     HungVoter,
     /// A follower is cut off again and again, beside a standby.
     FlappingVoter,
+    /// A follower's disk hangs, beside a standby whose full disk would make the cluster refuse deposits.
+    FullStandby,
     /// Each machine dies twice, and is replaced by an empty one at a new address.
     Replacements,
 }
 
 impl Fault {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::SlowLeader,
         Self::HungLeader,
         Self::StuckLeader,
@@ -73,10 +75,15 @@ impl Fault {
         Self::CutLink,
         Self::HungVoter,
         Self::FlappingVoter,
+        Self::FullStandby,
         Self::Replacements,
     ];
 
     const fn has_standby(self) -> bool {
+        self.costs_a_seat() || matches!(self, Self::FullStandby)
+    }
+
+    const fn costs_a_seat(self) -> bool {
         matches!(self, Self::HungVoter | Self::FlappingVoter)
     }
 }
@@ -92,6 +99,9 @@ pub(super) async fn play(run: Arc<Run>, mut plan: Plan) {
     let launch = move |mut builder: Builder, release, slot, _| {
         if fault.has_standby() {
             builder = builder.voters(voters);
+        }
+        if matches!(fault, Fault::FullStandby) && slot == voters {
+            builder = builder.hooks(|hooks| hooks.measure_space(|| FULL_DISK));
         }
         if forgets {
             builder = builder.forget_after(Duration::from_secs(1));
@@ -148,14 +158,14 @@ async fn endure(world: &Arc<World>, fault: Fault, rng: &mut Rng) {
             limit += 8 * time;
         }
         Fault::CutLink => world.network.set_cut(cut, true),
-        Fault::HungVoter => world.hosts[follower].server.set_sync_time(forever),
+        Fault::HungVoter | Fault::FullStandby => world.hosts[follower].server.set_sync_time(forever),
         Fault::FlappingVoter => flapping = Some(world.run.spawn(flap(world.clone(), follower))),
         Fault::Replacements => {}
     }
 
     let impaired = match fault {
         Fault::SlowLeader | Fault::HungLeader | Fault::StuckLeader => Some(leader),
-        Fault::HungVoter | Fault::FlappingVoter => Some(follower),
+        Fault::HungVoter | Fault::FlappingVoter | Fault::FullStandby => Some(follower),
         Fault::SlowDisks | Fault::CutLink | Fault::Replacements => None,
     };
     let mut memberships = vec![before.raft.membership.clone()];
@@ -172,10 +182,10 @@ async fn endure(world: &Arc<World>, fault: Fault, rng: &mut Rng) {
 
     let after = until_led(world).await.1.raft;
     expect_few_terms(world, after.term.0 - before.raft.term.0);
-    expect_few_changes(world, memberships, if fault.has_standby() { MAX_CHANGES } else { 0 });
+    expect_few_changes(world, memberships, if fault.costs_a_seat() { MAX_CHANGES } else { 0 });
 
     let has_lost_seat = follower_id.is_some_and(|id| !after.membership.is_voter(id));
-    if after.membership.voters().len() != founders || has_lost_seat != fault.has_standby() {
+    if after.membership.voters().len() != founders || has_lost_seat != fault.costs_a_seat() {
         world.run.fail("progress", format!("after {fault:?} in slot {follower}: {:?}", after.membership));
     }
     world.run.add_named("seats taken by a standby", has_lost_seat.into());

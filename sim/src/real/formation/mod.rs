@@ -14,9 +14,10 @@
 //! | `releases`, `bank` | the application; its clients and their checks |
 //! | `rollout` | upgrades hosts and rolls them back, and checks the switch |
 //! | `operator` | loses data, moves hosts, and repairs only what the nodes cannot |
-//! | `learner`, `divergence`, `restore`, `rollback`, `lasting`, `archive` | the workloads of these names |
+//! | `learner`, `divergence`, `restore`, `rollback`, `lasting`, `timelines`, `archive` | the workloads of these names |
 //! | `till`, `brittle` | the applications of `rollback`, and their faulty releases |
 //! | `lab` | runs copies of the hosts' directories at other addresses |
+//! | `offline` | restores a backup on a host, or recovers it |
 //! | `splits` | omits peers and restores backups, and checks that one cluster remains |
 //! | `service` | runs a user's service, or the `service` workload, on the same hosts |
 //! | `server` | runs the coordination server on them, with clients |
@@ -36,6 +37,7 @@ mod lasting;
 mod learner;
 mod logs;
 mod node;
+mod offline;
 mod operator;
 mod plan;
 mod port;
@@ -49,6 +51,7 @@ pub(crate) mod service;
 mod splits;
 mod state_dir;
 mod till;
+mod timelines;
 
 use std::{sync::Arc, time::Duration};
 
@@ -70,7 +73,8 @@ const RESETS: &str = "runs without a surviving quorum";
 const COPIES: &str = "copies that ran as a cluster";
 const COPIES_REFUSED: &str = "copies refused";
 const RESTORES: &str = "backups restored";
-const MERGES: &str = "unwritten clusters abandoned";
+const RECOVERIES: &str = "nodes recovered";
+const MERGES: &str = "restores that joined another";
 const DEFEATS: &str = "stops for another cluster";
 const SWITCHES: &str = "versions switched during faults";
 const ROLLBACKS: &str = "hosts rolled back";
@@ -94,6 +98,9 @@ pub(super) fn run(options: &Options, trace: Trace) -> (Result<Report, Violation>
         }
         Some("lasting") => {
             return simulate(options.seed, trace, |run| lasting::play(run, Plan::for_lasting(options)));
+        }
+        Some("timelines") => {
+            return simulate(options.seed, trace, |run| timelines::play(run, Plan::for_timelines(options)));
         }
         Some("archive") => {
             return simulate(options.seed, trace, |run| archive::play(run, Plan::for_archive(options)));

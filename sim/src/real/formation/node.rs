@@ -2,7 +2,7 @@
 
 use std::{any::Any, ops::Deref, pin::Pin, sync::Arc};
 
-use quorate::{Error, Node, NodeId, Stopped, Typed};
+use quorate::{Error, Node, NodeId, ProblemKind, Stopped, Typed};
 use quorate_core::{Frozen, Snapshot};
 use quorate_runtime_tokio::{Leadership, NodeStatus};
 use tokio::sync::watch;
@@ -56,6 +56,7 @@ pub(super) trait Handle: Any + Send + Sync {
     fn freeze(&self) -> Call<'_, Option<(Snapshot, Box<dyn Frozen>)>>;
     fn members(&self) -> Call<'_, Result<Vec<Listed>, Error>>;
     fn remove_member(&self, id: NodeId) -> Call<'_, Result<(), Error>>;
+    fn problems(&self) -> Call<'_, Vec<ProblemKind>>;
     fn stopped(&self) -> Call<'_, Stopped>;
     fn shutdown(&self) -> Call<'_, ()>;
 }
@@ -94,6 +95,10 @@ impl<S: Typed> Handle for Node<S> {
 
     fn remove_member(&self, id: NodeId) -> Call<'_, Result<(), Error>> {
         Box::pin(self.remove_member(id))
+    }
+
+    fn problems(&self) -> Call<'_, Vec<ProblemKind>> {
+        Box::pin(async { self.status().await.problems.iter().map(|problem| problem.kind).collect() })
     }
 
     fn stopped(&self) -> Call<'_, Stopped> {

@@ -245,6 +245,13 @@ pub(super) async fn until_whole(world: &World) {
     }
 }
 
+/// Like [`until_whole`], but the operator wipes nothing.
+pub(super) async fn until_all_vote(world: &World) {
+    while is_whole(world).await != Some(true) {
+        sleep(POLL).await;
+    }
+}
+
 /// Asks every node for the members, and removes those that only an operator can. `None` if a call fails.
 async fn is_whole(world: &World) -> Option<bool> {
     let mut running = world.running();

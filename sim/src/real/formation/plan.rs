@@ -14,6 +14,7 @@ use crate::{
 /// The default length of the fault phase, in µs.
 const DURATION: u64 = 20_000_000;
 const SERVICE_DURATION: u64 = 15_000_000;
+const TIMELINES_DURATION: u64 = 40_000_000;
 
 /// The founders of the `rollback` workload have this long to form their cluster before a host joins, in µs.
 const JOINERS_AFTER: u64 = 5_000_000;
@@ -305,6 +306,12 @@ impl Plan {
         plan.troubles.retain(|trouble| *trouble == Trouble::LongCut);
         plan.starts.truncate(plan.founders);
         Self { restores: true, late_calls: plan.late_calls.min(0.05), ..plan }
+    }
+
+    /// Draws the settings for a cluster whose operator restores and recovers it at any time, and loses no other data.
+    pub(super) fn for_timelines(options: &Options) -> Self {
+        let duration = options.duration.unwrap_or(TIMELINES_DURATION);
+        Self { restores: false, duration, ..Self::for_restore(options) }
     }
 
     /// Draws the settings for a cluster with an archive. Odd seeds run on tables.

@@ -12,8 +12,9 @@ use super::{
     history::NodeKey,
     hosts::{Mishap, World},
     lab::some_hosts,
+    offline::Archive,
     operator::{self, POLL},
-    splits::{self, Archive},
+    splits,
 };
 use crate::{
     real::env::{lock, sleep},
@@ -87,7 +88,7 @@ pub(super) fn note_store(world: &Arc<World>, slot: usize, identity: Identity) {
         Some(_) | None => {
             restore.done = Some((slot, node));
             world.run.add_named(RESTORES, 1);
-            lock(&world.history).restore_backup(slot, node, restore.archive.number);
+            lock(&world.history).fork(slot, node, restore.archive.cluster, Some(restore.archive.number));
             lock(&world.ledger).restored(node.cluster, &restore.archive.deposits);
             operator::ambush(world, slot);
         }

@@ -1,16 +1,14 @@
 //! The operator's mistakes that lead to several clusters, and the check `split`: once all hosts list each other, at
-//! most one of the clusters serves.
+//! most one cluster of each lineage serves, and the clusters of different lineages report each other.
 
-use std::{collections::BTreeSet, io::Write as _, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
-use quorate_core::{GroupId, Membership, NodeId, StateError};
-use quorate_storage_redb::{ArchiveHeader, ArchiveReader, ArchiveWriter, Identity, RedbStore};
+use quorate::ProblemKind;
 
 use super::{
-    RESTORES,
-    history::NodeKey,
     hosts::{Mishap, Running, World},
     lab::some_hosts,
+    offline::Archive,
     operator::{POLL, end, lose},
     releases,
 };
@@ -22,15 +20,6 @@ use crate::{
 /// How long no two clusters must serve together, and how long that may take to begin, in µs.
 const QUIET: u64 = 5_000_000;
 const PATIENCE: u64 = 15_000_000;
-
-/// A backup of a cluster.
-pub(super) struct Archive {
-    /// Equal only for backups of the same state.
-    pub(super) number: u64,
-    pub(super) bytes: Vec<u8>,
-    /// The first deposits in it.
-    pub(super) deposits: Vec<u64>,
-}
 
 pub(super) fn omit_peers(world: &World, slot: usize, rng: &mut Rng) {
     lock(&world.hosts[slot].state).own_list = Some(if rng.chance(0.5) { Vec::new() } else { vec![slot] });
@@ -77,48 +66,19 @@ pub(super) async fn restore(world: &World, rng: &mut Rng) {
     }
 }
 
-pub(super) async fn back_up(Running { node, key, .. }: &Running) -> Option<Archive> {
-    let deposits = releases::read(node).await.ok()?.deposits;
-    let (snapshot, frozen) = node.freeze().await?;
-    let number = key.cluster ^ snapshot.last.index.0;
-    let mut state = Vec::new();
-    frozen.write(&mut state).ok()?;
-    let identity = Identity { cluster: key.cluster.into(), node: NodeId(key.id) };
-    let mut writer =
-        ArchiveWriter::new(Vec::new(), &ArchiveHeader { identity, group: GroupId::default(), snapshot })
-            .ok()?;
-    writer.write(&state).ok()?;
-    Some(Archive { number, bytes: writer.finish().ok()?.0, deposits })
+pub(super) async fn back_up(running: &Running) -> Option<Archive> {
+    let deposits = releases::read(&running.node).await.ok()?.deposits;
+    Some(Archive { deposits, ..Archive::of(running).await? })
 }
 
-/// Makes the host in `slot`, which is down, the only voter of a new cluster with the backup's state.
-pub(super) fn install(world: &World, slot: usize, archive: &Archive) {
-    let key = NodeKey { cluster: world.run.rng(Purpose::Operator).next(), id: 1 };
-    world.run.note(|| format!("slot {slot} is restored from backup {:x} as {key}", archive.number));
-    let restored = world.hosts[slot].server.drive.format(|mount| -> Result<(), StateError> {
-        // A backup can be read only from a real file.
-        let mut file = tempfile::NamedTempFile::new()?;
-        file.write_all(&archive.bytes)?;
-        let identity = Identity { cluster: key.cluster.into(), node: NodeId(key.id) };
-        let (voters, mut reader) =
-            (Membership::of_voters([identity.node]), ArchiveReader::open(file.path())?);
-        Ok(RedbStore::restore_on(mount, identity, GroupId::default(), voters, &mut reader)?.close()?)
-    });
-    if let Err(error) = restored {
-        world.run.fail("stop", format!("a backup cannot be restored: {error}"));
-    }
-    world.run.add_named(RESTORES, 1);
-    lock(&world.history).restore_backup(slot, key, archive.number);
-    lock(&world.ledger).restored(key.cluster, &archive.deposits);
-}
-
-/// Corrects the peer lists, and checks that at most one cluster goes on serving. Then wipes the hosts of the others,
-/// as their errors advise.
+/// Corrects the peer lists, and checks what goes on serving. Then keeps one cluster, and wipes the other hosts, as their
+/// errors advise.
 pub(super) async fn until_one_cluster(world: &World) {
-    let (run, mut rng) = (&world.run, world.run.rng(Purpose::Operator));
+    let mut rng = world.run.rng(Purpose::Operator);
     if !world.plan.troubles.iter().any(|trouble| trouble.splits()) {
         return;
     }
+
     world.lists_all.set();
     let peers = world.addresses(&world.listed());
     for (slot, host) in world.hosts.iter().enumerate() {
@@ -128,27 +88,54 @@ pub(super) async fn until_one_cluster(world: &World) {
             end(world, slot, &mut rng);
         }
     }
-    let (began, mut last_split) = (run.now(), run.now());
-    let serving = loop {
-        sleep(POLL).await;
-        let running = world.running().into_iter().filter(|running| running.node.leader().is_some());
-        let serving: BTreeSet<u64> = running.map(|running| running.key.cluster).collect();
-        if serving.len() > 1 {
-            last_split = run.now();
-        }
-        if last_split - began > PATIENCE {
-            return run.fail(
-                "split",
-                format!("all hosts list each other, and the clusters {serving:x?} all serve"),
-            );
-        } else if run.now() - last_split >= QUIET {
-            break serving;
-        }
-    };
-    for (slot, host) in world.hosts.iter().enumerate().filter(|_| !serving.is_empty()) {
-        if lock(&world.history).directory(slot).node().is_some_and(|node| !serving.contains(&node.cluster)) {
+
+    let Some(kept) = until_settled(world).await else { return };
+    for (slot, host) in world.hosts.iter().enumerate() {
+        if lock(&world.history).directory(slot).node().is_some_and(|node| node.cluster != kept) {
             lock(&host.state).mishap = Some(Mishap::Wipe);
             end(world, slot, &mut rng);
         }
     }
+}
+
+/// Makes the check `split`, and returns one of the clusters that serve.
+pub(super) async fn until_settled(world: &World) -> Option<u64> {
+    let run = &world.run;
+    let began = run.now();
+    let mut last_unsettled = began;
+
+    loop {
+        sleep(POLL).await;
+        let mut serving = world.running();
+        serving.retain(|running| running.node.leader().is_some());
+
+        let Some(what) = find_conflict(world, &serving).await else {
+            if run.now() - last_unsettled >= QUIET {
+                return serving.first().map(|running| running.key.cluster);
+            }
+            continue;
+        };
+
+        last_unsettled = run.now();
+        if last_unsettled - began > PATIENCE {
+            run.fail("split", format!("all hosts list each other, and {what}"));
+            return None;
+        }
+    }
+}
+
+async fn find_conflict(world: &World, serving: &[Running]) -> Option<String> {
+    let clusters: BTreeSet<u64> = serving.iter().map(|running| running.key.cluster).collect();
+    let lineages: BTreeSet<u64> = clusters.iter().map(|id| lock(&world.history).lineage(*id)).collect();
+    if lineages.len() < clusters.len() {
+        return Some(format!("two of the clusters {clusters:x?} serve in one lineage"));
+    }
+
+    for Running { node, key, process, .. } in serving.iter().filter(|_| clusters.len() > 1) {
+        let problems = process.ended.unless(node.problems()).await.unwrap_or_default();
+        if !problems.contains(&ProblemKind::Timeline) {
+            return Some(format!("{key} does not report that the clusters {clusters:x?} all serve"));
+        }
+    }
+    None
 }

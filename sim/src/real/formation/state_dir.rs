@@ -36,7 +36,7 @@ pub(super) fn with_state_of(disk: &Disk, other: &Disk) -> io::Result<Disk> {
 
 /// Waits until a node reports damage. If no command needs the page, nothing on its disk shows that.
 pub(super) async fn watch_damage(world: Arc<World>, slot: usize, health: Health) {
-    while !health.status().await.problems.iter().any(|problem| problem.kind == ProblemKind::Damaged) {
+    while !health.status().await.problems.iter().any(|problem| problem.kind == ProblemKind::Diverged) {
         sleep(STATUS_INTERVAL).await;
     }
     world.note_damage(slot);

@@ -33,21 +33,28 @@ pub(super) async fn collect(
     for (flag, file) in [("--cacert", &common.cacert), ("--cert", &common.cert)] {
         let pem = file.as_ref().and_then(|file| read_pem(file).ok()).unwrap_or_default();
         let name = format!("certificate of {flag}");
-        found.extend(expiry::of_pem(&pem).map(|ends| Certificate { name, ends }));
+        found.extend(expiry::of_pem(&pem).map(|ends| Certificate { name, ends, is_watched: false }));
     }
-    let mut answers = nodes::ask_all(answering, &ReportRequest).await;
+    let mut answers = nodes::ask_all(answering, &ReportRequest::Diagnosis(Duration::ZERO)).await;
     for node in all {
         let answer = answers.extract_if(.., |(at, _)| at == node).next();
-        let mut expiries = answer.and_then(|(_, report)| Some(report.ok()?.expiries)).unwrap_or_default();
+        let report = answer.and_then(|(_, report)| report.ok()).unwrap_or_default();
+        let certificate = |purpose: Purpose, ends, is_watched| Certificate {
+            name: format!("{} of {node}", purpose.description()),
+            ends,
+            is_watched,
+        };
+
+        // A node that keeps a list of problems has its own certificates in it.
+        let is_watched = report.diagnosis.is_some();
+        found.extend(report.expiries.iter().map(|&(purpose, ends)| certificate(purpose, ends, is_watched)));
+
         // A handshake also works with etcd, and with a node whose certificate has already expired.
         if node.is_tls()
-            && expiries.iter().all(|(purpose, _)| *purpose != Purpose::Client)
+            && report.expiries.iter().all(|(purpose, _)| *purpose != Purpose::Client)
             && let Ok(Some(ends)) = timeout(HANDSHAKE_TIMEOUT, presented_expiry(node)).await
         {
-            expiries.push((Purpose::Client, ends));
-        }
-        for (purpose, ends) in expiries {
-            found.push(Certificate { name: format!("{} of {node}", purpose.description()), ends });
+            found.push(certificate(Purpose::Client, ends, false));
         }
     }
     found

@@ -73,7 +73,7 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
         answer.alarms.into_iter().map(|alarm| (alarm.member_id, alarm.alarm().as_str_name())).collect()
     });
     sleep(PAUSE).await;
-    let second = nodes::ask_all(&answering, &ReportRequest).await;
+    let second = nodes::ask_all(&answering, &ReportRequest::Diagnosis(common.timeout)).await;
     let reports: Vec<&Report> = second.iter().filter_map(|(_, report)| report.as_ref().ok()).collect();
     let revision = reports.iter().map(|report| report.status.header.unwrap_or_default().revision).min();
     let hashes = nodes::ask_all(&answering, &HashKvRequest { revision: revision.unwrap_or_default() }).await;
@@ -87,6 +87,8 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
         let now = second.iter().find(|(endpoint, _)| is_here(endpoint)).map(|(_, report)| {
             report.clone().and_then(|it| check(it.status.header).map(|()| it.status)).map_err(explain)
         });
+        let own = reports.iter().find(|report| check(report.status.header).is_ok());
+        let diagnosis = own.and_then(|report| report.diagnosis.clone());
         let hash = hashes.iter().find(|(endpoint, _)| is_here(endpoint)).and_then(|(_, it)| it.as_ref().ok());
         let witness = reports.iter().find(|report| report.hears_from(member.id) == Some(true));
         let is_cut_off =
@@ -95,8 +97,7 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
             id: member.id,
             learner: member.is_learner,
             release: before.as_ref().ok().and_then(|it| it.release.clone()),
-            backups: before.as_ref().ok().and_then(|it| it.backups),
-            archive: before.as_ref().ok().and_then(|it| it.archive),
+            diagnosis,
             endpoint: at.as_ref().map(ToString::to_string),
             witness: witness.filter(|_| !is_cut_off).map(|report| report.sender()),
             is_cut_off,
@@ -117,10 +118,6 @@ pub(super) async fn gather(common: &Common, wanted: &[Endpoint]) -> Result<Facts
         foreign_endpoints: Vec::new(),
         read,
         alarms,
-        message_space: reports
-            .iter()
-            .filter_map(|it| it.message_space)
-            .min_by_key(|it| it.quota.saturating_sub(it.used)),
         scrapes: metrics::ask(&places, wanted).await,
         certificates: certificates::collect(common, &places, &answering).await,
     };

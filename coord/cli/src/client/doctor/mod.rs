@@ -12,12 +12,12 @@ use super::{Common, output};
 use crate::{Failure, Result, escape::escape, values};
 
 const EXAMPLES: &str = "\
-Queries every member, changes nothing, and takes a few seconds. Checks
-reachability from here, blocked UDP between members, the leader, terms, releases,
-replication lag, data consistency, alarms, quota use, damaged snapshots, scheduled
-backups, the archive, certificate expiry, disks and clocks. Snapshots, disks and clocks
-are checked through the nodes' metrics: at the client port, at that port plus two, or at
---metrics.
+Queries every member, changes nothing, and takes a few seconds. Shows each member's
+problems, as `quorate cluster status` does. Also checks reachability from here, the links
+between members, the leader, terms, releases, replication lag and data consistency.
+Disks and clocks are checked through the nodes' metrics: at the client port, at that
+port plus two, or at --metrics.
+
 A member that can't be queried from here counts as running if another member hears
 from it. Exits with 1 if it finds a problem.
 
@@ -83,7 +83,8 @@ mod tests {
             level: Level::Problem,
             check: "leader",
             what: "there is no leader".into(),
-            advice: "Look.",
+            kind: None,
+            advice: "Look.".into(),
         };
         assert_eq!(lines(&finding), "PROBLEM  there is no leader\n         Look.\n");
         assert_eq!(finding.json()["level"], "problem");

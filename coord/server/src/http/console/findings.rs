@@ -1,7 +1,7 @@
 //! Runs `doctor`'s checks on the facts that this node can collect.
 //!
-//! Data hashes are left out, because they need the role `root` and a full scan. Disks, snapshots, backups and
-//! certificates are checked for this node only.
+//! Data hashes are left out, because they need the role `root` and a full scan. The list of problems is that of
+//! this node only.
 
 use std::time::{Duration, Instant};
 
@@ -13,9 +13,7 @@ use tonic::Status;
 
 use super::{members::survey, node, rpc};
 use crate::{
-    doctor::{
-        self, BackupState, Certificate, Facts, Finding, MessageSpace, Node, PAUSE, Scrape, read_release,
-    },
+    doctor::{self, Certificate, Diagnosis, Facts, Finding, Node, PAUSE, Scrape, read_release},
     expiry::Expiries,
     http::pages::Pages,
 };
@@ -42,7 +40,10 @@ async fn gather(pages: &Pages, request: &Parts) -> Result<Facts, Status> {
     };
     sleep(PAUSE).await;
     let second = survey(context, request).await?;
-    let status = Maintenance::status(context, rpc(request, StatusRequest {})).await?;
+    let mut asked = rpc(request, StatusRequest {});
+    Diagnosis::request(asked.metadata_mut(), Duration::MAX);
+    let status = Maintenance::status(context, asked).await?;
+    let diagnosis = Diagnosis::read(status.metadata());
     let own_id = context.node.id().0;
     let members = second.len();
     let nodes = second.into_iter().filter_map(|(member, now)| {
@@ -52,10 +53,7 @@ async fn gather(pages: &Pages, request: &Parts) -> Result<Facts, Status> {
             name: member.name,
             learner: member.is_learner,
             release: read_release(status.metadata()).filter(|_| member.id == own_id),
-            backups: BackupState::read(BackupState::SCHEDULE, status.metadata())
-                .filter(|_| member.id == own_id),
-            archive: BackupState::read(BackupState::ARCHIVE, status.metadata())
-                .filter(|_| member.id == own_id),
+            diagnosis: diagnosis.clone().filter(|_| member.id == own_id),
             endpoint: member.client_ur_ls.into_iter().next(),
             peer_urls: member.peer_ur_ls,
             status: [before, now?],
@@ -69,7 +67,11 @@ async fn gather(pages: &Pages, request: &Parts) -> Result<Facts, Status> {
     let this = format!("member {own_id}");
     let certificates = Expiries::read(status.metadata())
         .into_iter()
-        .map(|(purpose, ends)| Certificate { name: format!("{} of {this}", purpose.description()), ends })
+        .map(|(purpose, ends)| Certificate {
+            name: format!("{} of {this}", purpose.description()),
+            ends,
+            is_watched: true,
+        })
         .collect();
     Ok(Facts {
         partial: nodes.len() < members,
@@ -81,7 +83,6 @@ async fn gather(pages: &Pages, request: &Parts) -> Result<Facts, Status> {
         read,
         alarms: Ok(alarms.iter().map(|it| (it.member_id, it.alarm().as_str_name())).collect()),
         scrapes: node::metrics(pages).await.map(|text| Scrape::parse(this, &text)).into_iter().collect(),
-        message_space: MessageSpace::read(status.metadata()),
         certificates,
     })
 }

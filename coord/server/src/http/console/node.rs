@@ -1,6 +1,7 @@
 //! The state and request statistics of this node. Member ids are strings, because JavaScript rounds them.
 
 use http::request::Parts;
+use quorate_coord_api::pb::etcdserverpb::AlarmType;
 use quorate_coord_api::pb::{
     command::Author,
     etcdserverpb::{StatusRequest, maintenance_server::Maintenance},
@@ -23,7 +24,7 @@ use crate::{
 pub(super) async fn status(context: &Context, request: &Parts) -> Result<Value, Status> {
     let read = |machine: &Machine, author: &Author| {
         let user = machine.auth_enabled().then(|| author.user.clone());
-        Ok((user, machine.message_bytes(), machine.compacted(), machine.alarms().to_vec()))
+        Ok((user, machine.message_bytes(), machine.compacted(), machine.alarms_of(AlarmType::None).alarms))
     };
     let caller = context.caller(&rpc(request, ()));
     let (user, message_bytes, compacted, alarms) =

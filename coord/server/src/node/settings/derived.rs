@@ -17,7 +17,7 @@ use super::{ROOT_PASSWORD_VARIABLE, Settings};
 use crate::{
     Limits, QUOTA_BYTES, TlsFiles,
     node::{Address, Context as _, Error, ListenUrl, Result, listen, protocols, recording, values},
-    upkeep::{AutoCompaction, COMPARE_EVERY},
+    upkeep::AutoCompaction,
 };
 
 /// Where a node with an id listens for peers by default.
@@ -299,11 +299,9 @@ impl Settings {
         let builder = builder
             .config(|config| self.apply_timing(config))
             .leader_preference(self.priority)
-            .resend(crate::RESEND)
             .snapshots(self.snapshot_policy())
             .snapshot_limits(self.snapshot_limits())
-            .max_snapshot_speedup(self.max_snapshot_speedup())
-            .compare_state_every(COMPARE_EVERY);
+            .max_snapshot_speedup(self.max_snapshot_speedup());
         match recording::of(self) {
             Some(recording) => builder.record(recording),
             None => builder,

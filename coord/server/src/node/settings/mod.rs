@@ -50,8 +50,6 @@ pub struct Launch {
     pub first_start: Option<FirstStart>,
     /// The initial members of such a node, including itself.
     pub members: Vec<Member>,
-    /// Never form a new cluster.
-    pub join_only: bool,
     /// Whether [`SECRET_VARIABLE`] is set.
     pub has_secret_variable: bool,
     /// Whether [`ROOT_PASSWORD_VARIABLE`] is set.
@@ -82,6 +80,8 @@ settings! {
         advertise: Option<String>, one("HOST:PORT", values::peer_url), excludes = &["id"];
         /// Advertised addresses of all nodes
         peers: Vec<String>, list("HOST:PORT", values::peer_urls), needs = &["advertise"];
+        /// Never form a new cluster: wait until one of the peers has one
+        join_only: bool, switch(), needs = &["peers"];
         /// Listen address for peers (UDP) [default: the advertised port; with an id, 127.0.0.1:2380]
         listen_peer: Option<SocketAddr>, one("IP:PORT", values::listen_address);
         /// File with the cluster's secret, in place of `QUORATE_SECRET`
@@ -184,6 +184,10 @@ settings! {
         snapshot_rate: Option<u64>, one("BYTES", values::size::<u64>), key = "snapshots.rate";
     }
     "Backups" {
+        /// If the data directory is empty, start a new cluster from this backup
+        restore: Option<PathBuf>, input_file(), excludes = &["id"];
+        /// If the cluster has this id, end its pause after a restore or a recovery
+        resume: Option<u64>, one("HEX", cluster_id::parse);
         /// Write backups to this directory periodically
         backup_dir: Option<PathBuf>, dir();
         /// Time between backups, such as 30m or 6h

@@ -71,7 +71,7 @@ fn scan(machine: &Machine, key: &Bytes, range_end: &Bytes, next: i64, mut send: 
     let events = match machine.history(key, range_end, next) {
         Ok(events) => events,
         Err(KvError::Compacted) => {
-            send(Part::Compacted { compacted: machine.compacted() });
+            send(Part::Compacted { compacted: machine.compacted_after(next).unwrap_or(next) });
             return;
         }
         // `history` returns no other error.

@@ -63,7 +63,12 @@ pub(in crate::real) fn run(options: &Options, trace: Trace) -> (Result<Report, V
         if plan.troubles.contains(&Trouble::Wipe) {
             plan.troubles.extend([Trouble::LoseStore, Trouble::OldCopy]);
         }
-        play(run, plan, Settings::draw(options))
+
+        let settings = Settings::draw(options);
+        if settings.fills_disks {
+            plan.troubles.push(Trouble::FillDisks);
+        }
+        play(run, plan, settings)
     })
 }
 

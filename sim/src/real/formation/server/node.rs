@@ -3,15 +3,11 @@
 use std::{num::NonZeroU64, sync::Arc, time::Duration};
 
 use quorate::{
-    Builder, Error, NodeId, Stopped,
-    cluster::{Member, restarting},
+    Builder, Error, NodeId, ProblemKind, Stopped,
     members::{Record, Registry as _},
 };
 use quorate_coord::machine::Machine;
-use quorate_coord_server::{
-    Cluster, Limits, Listener, serve,
-    upkeep::{AutoCompaction, Upkeep},
-};
+use quorate_coord_server::{Config, Limits, Listener, upkeep::AutoCompaction};
 use quorate_core::{Frozen, Snapshot};
 use quorate_runtime_tokio::{Leadership, NodeStatus};
 use tokio::{
@@ -38,6 +34,7 @@ pub(super) struct Settings {
     compaction: Option<AutoCompaction>,
     /// The quota of keys, and that of messages.
     quota: u64,
+    pub(super) fills_disks: bool,
     limits: Limits,
     compare_every: NonZeroU64,
     /// The probability that a connection stalls or breaks before it carries more data.
@@ -69,6 +66,7 @@ impl Settings {
             value_bytes: rng.pick(&[20, 20, 2_000]),
             think: rng.pick(&[300_000, 1_000_000]),
             buffers: Buffers::draw(options, 0.3).without_throttling(),
+            fills_disks: is_troubled && !options.without.contains(&Without::DiskFailures) && rng.chance(0.15),
         }
     }
 
@@ -79,6 +77,7 @@ impl Settings {
             has_auth: false,
             token_lifetime,
             quota: 1 << 30,
+            fills_disks: false,
             think: 300_000,
             compaction: Some(AutoCompaction::Periodic(Duration::from_secs(3600))),
             ..Self::draw(&Options::new(0))
@@ -91,17 +90,16 @@ impl Settings {
 
     /// Returns whether clients may be refused for lack of room.
     pub(super) const fn is_cramped(&self) -> bool {
-        self.quota < 1 << 30
+        self.quota < 1 << 30 || self.fills_disks
     }
 }
 
 pub(super) struct Server {
-    pub(super) member: Member<Machine>,
+    pub(super) node: quorate_coord_server::Server,
     /// Takes the server's ends of new connections.
     pub(super) listener: mpsc::Sender<DuplexStream>,
     stopping: Arc<Flag>,
     served: Arc<Flag>,
-    _upkeep: Upkeep,
 }
 
 pub(super) async fn start(
@@ -110,46 +108,39 @@ pub(super) async fn start(
     run: Arc<Run>,
     process: Arc<Process>,
 ) -> Result<AnyNode, Error> {
-    let member = restarting(|| async {
-        let starting = builder.clone().start_member(Machine::new, |it| {
-            it.compare_state_every(settings.compare_every).resend(quorate_coord_server::RESEND)
-        });
-        let member = starting.await?;
-        let Err(stopped) = member.until_joined().await else { return Ok(member) };
-        member.shutdown().await;
-        Err(stopped.into())
-    });
-    let member = member.await?;
-    let upkeep = Upkeep::for_member(&member, settings.quota, settings.compaction);
-    let cluster = Cluster { id: member.cluster_id(), members: Vec::new(), quota_bytes: settings.quota };
+    let config =
+        Config { quota_bytes: settings.quota, auto_compaction: settings.compaction, waits_for_quorum: false };
+    let node =
+        quorate_coord_server::start(builder, config, |raft| raft.compare_state_every(settings.compare_every))
+            .await?;
     let (listener, connections) = mpsc::channel(64);
     let mut options = quorate_coord_server::Options::new(vec![Listener::InProcess(connections)]);
     options.limits = settings.limits;
-    options.survey = Some(member.survey());
     options.token_lifetime = settings.token_lifetime;
     options.watch_progress = settings.watch_progress;
     options.message_quota = settings.quota;
     let (stopping, served) = (Arc::new(Flag::default()), Arc::new(Flag::default()));
-    let (node, stops, has_served) = (member.raft().clone(), stopping.clone(), served.clone());
+    let (stops, has_served) = (stopping.clone(), served.clone());
+    let stop = async move { process.ended.unless(stops.wait()).await.unwrap_or_default() };
+    let serving = node.serve(Vec::new(), options, stop);
     run.spawn(async move {
-        let stop = async { process.ended.unless(stops.wait()).await.unwrap_or_default() };
-        serve(node, cluster, options, stop).await.expect("the limits are valid");
+        serving.await.expect("the limits are valid");
         has_served.set();
     });
-    Ok(AnyNode::new(Server { member, listener, stopping, served, _upkeep: upkeep }))
+    Ok(AnyNode::new(Server { node, listener, stopping, served }))
 }
 
 impl Handle for Server {
     fn id(&self) -> NodeId {
-        self.member.raft().id()
+        self.node.member.raft().id()
     }
 
     fn leader(&self) -> Option<NodeId> {
-        self.member.raft().leadership().borrow().leader
+        self.node.member.raft().leadership().borrow().leader
     }
 
     fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.member.raft().leadership()
+        self.node.member.raft().leadership()
     }
 
     fn version(&self) -> u32 {
@@ -157,16 +148,16 @@ impl Handle for Server {
     }
 
     fn status(&self) -> Call<'_, Option<NodeStatus>> {
-        Box::pin(async { self.member.raft().status().await.ok() })
+        Box::pin(async { self.node.member.raft().status().await.ok() })
     }
 
     fn freeze(&self) -> Call<'_, Option<(Snapshot, Box<dyn Frozen>)>> {
-        Box::pin(async { self.member.raft().freeze().await.ok() })
+        Box::pin(async { self.node.member.raft().freeze().await.ok() })
     }
 
     fn members(&self) -> Call<'_, Result<Vec<Listed>, Error>> {
         Box::pin(async {
-            let raft = self.member.raft();
+            let raft = self.node.member.raft();
             let records = raft.read(|machine| machine.member_list().members.clone()).await?;
             let membership = raft.status().await.map_err(Stopped::Runtime)?.raft.membership;
             let listed = |Record { id, peer_urls, .. }| Listed {
@@ -182,15 +173,21 @@ impl Handle for Server {
         unreachable!("no host moves, so every member replaces itself")
     }
 
+    fn problems(&self) -> Call<'_, Vec<ProblemKind>> {
+        Box::pin(async {
+            self.node.member.health().problems().await.iter().map(|problem| problem.kind).collect()
+        })
+    }
+
     fn stopped(&self) -> Call<'_, Stopped> {
-        Box::pin(self.member.stopped())
+        Box::pin(self.node.member.stopped())
     }
 
     fn shutdown(&self) -> Call<'_, ()> {
         Box::pin(async {
             self.stopping.set();
             self.served.wait().await;
-            self.member.shutdown().await;
+            self.node.member.shutdown().await;
         })
     }
 }

@@ -128,7 +128,7 @@ impl Users {
     /// Returns the simulated nodes that are running.
     pub(super) fn nodes(&self) -> Vec<Node<Machine>> {
         let Servers::Simulated(world) = &self.servers else { return Vec::new() };
-        world.running().iter().map(|it| it.node.downcast::<Server>().member.raft().clone()).collect()
+        world.running().iter().map(|it| it.node.downcast::<Server>().node.member.raft().clone()).collect()
     }
 
     /// Returns whether a server may have compacted its history up to `revision`.

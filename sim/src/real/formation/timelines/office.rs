@@ -1,0 +1,194 @@
+//! The application of the `timelines` workload, which issues numbers and mails them, and its clients.
+//!
+//! - `numbers`: No number is issued twice. A restored or recovered cluster issues only numbers above those that were
+//!   issued before the operator's command.
+//! - `paused`: Such a cluster delivers nothing before the operator has asked to resume it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    future::ready,
+    sync::{Arc, Mutex, OnceLock, Weak},
+};
+
+use quorate::{
+    Builder, Error, Node,
+    outbox::Outbox,
+    service::{Context, Service},
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Count,
+    real::{
+        env::{Process, Run, lock, sleep},
+        formation::{
+            hosts::{Running, World},
+            node::AnyNode,
+            operator::POLL,
+        },
+    },
+    rng::Purpose,
+};
+
+/// A client's mean pause between two calls, in µs.
+const THINK: u64 = 200_000;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Office {
+    letters: Outbox<()>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Command {
+    Issue,
+    Delivered(Vec<u64>),
+}
+
+/// The entry's index, and the id of its letter.
+type Ticket = [u64; 2];
+
+impl Service for Office {
+    type Command = Command;
+    type Reply = Ticket;
+    type Event = Infallible;
+
+    fn apply(&mut self, command: Command, cx: &mut Context<Self>) -> Ticket {
+        match command {
+            Command::Issue => [cx.index(), self.letters.push(())],
+            Command::Delivered(ids) => {
+                self.letters.remove(ids);
+                Ticket::default()
+            }
+        }
+    }
+}
+
+/// What the clients and the operator know.
+pub(super) struct Clerk {
+    run: Arc<Run>,
+    books: Mutex<Books>,
+    /// The world owns the function that starts nodes, and so this.
+    world: OnceLock<Weak<World>>,
+}
+
+#[derive(Default)]
+struct Books {
+    /// For each part of a ticket, the numbers that were issued, with when their clients had them, and from which cluster.
+    issued: [BTreeMap<u64, (u64, u64)>; 2],
+    /// The clusters that were formed, or that the operator has asked to resume.
+    may_deliver: BTreeSet<u64>,
+}
+
+impl Clerk {
+    pub(super) fn new(run: &Arc<Run>) -> Arc<Self> {
+        Arc::new(Self { run: run.clone(), books: Mutex::default(), world: OnceLock::new() })
+    }
+
+    /// Starts a node in `slot`, and its deliveries.
+    pub(super) async fn start(
+        self: Arc<Self>,
+        builder: Builder,
+        slot: usize,
+        process: Arc<Process>,
+    ) -> Result<AnyNode, Error> {
+        let node = builder.start(Office::default()).await?;
+
+        let clerk = self.clone();
+        let send = move |id, ()| {
+            if !clerk.may_deliver(slot) {
+                clerk.run.fail("paused", format!("slot {slot} delivers letter {id} before it is resumed"));
+            }
+            ready(Ok::<(), Infallible>(()))
+        };
+        let delivery = node.deliver(|office| office.letters.pending(), Command::Delivered, send);
+        self.run.spawn(async move { drop(process.ended.unless(delivery.into_future()).await) });
+        Ok(AnyNode::new(node))
+    }
+
+    /// Call it once the first cluster has formed.
+    pub(super) fn open(&self, world: &Arc<World>) {
+        self.world.get_or_init(|| Arc::downgrade(world));
+        lock(&self.books).may_deliver.extend(world.running().iter().map(|running| running.key.cluster));
+    }
+
+    fn may_deliver(&self, slot: usize) -> bool {
+        let world = self.world.get().and_then(Weak::upgrade).filter(|world| slot < world.hosts.len());
+        let node = world.and_then(|world| lock(&world.history).directory(slot).node());
+        node.is_some_and(|node| lock(&self.books).may_deliver.contains(&node.cluster))
+    }
+
+    /// Returns whether the cluster was resumed.
+    pub(super) async fn resume(&self, running: &Running) -> bool {
+        lock(&self.books).may_deliver.insert(running.key.cluster);
+        matches!(running.process.ended.unless(office(&running.node).resume()).await, Some(Ok(())))
+    }
+
+    /// Asks random nodes for tickets until the faults stop.
+    pub(super) async fn client(self: Arc<Self>, world: Arc<World>) {
+        let mut rng = self.run.rng(Purpose::Clients);
+        while self.run.during_faults(rng.exponential(THINK)).await {
+            let Some(running) = world.any_running(&mut rng) else { continue };
+
+            // A node without a quorum must not keep the others idle.
+            let (clerk, world) = (self.clone(), world.clone());
+            self.run.spawn(async move { _ = clerk.ask(&world, &running).await });
+        }
+    }
+
+    /// Returns whether the node has issued a ticket.
+    pub(super) async fn ask(&self, world: &World, running: &Running) -> bool {
+        let Running { node, key, process, .. } = running;
+        let Some(Ok(ticket)) = process.ended.unless(office(node).propose(Command::Issue)).await else {
+            return false;
+        };
+        self.run.note(|| format!("{key} issues {ticket:?}"));
+        self.run.digest(&(self.run.now(), ticket));
+        self.run.count(Count::Acknowledged);
+
+        let began = lock(&world.history).formed(key.cluster);
+        if let Err(what) = lock(&self.books).record(ticket, key.cluster, began, self.run.now()) {
+            self.run.fail("numbers", format!("{key} issues {what}"));
+        }
+
+        // A follower has the entry once it has answered a read.
+        if let Some(Ok(())) = process.ended.unless(office(node).read(|_| ())).await {
+            lock(&world.history).served(*key);
+        }
+        true
+    }
+}
+
+impl Books {
+    /// Checks a ticket of a `cluster` that has existed since the time `began`.
+    fn record(&mut self, ticket: Ticket, cluster: u64, began: u64, now: u64) -> Result<(), String> {
+        for (part, (number, issued)) in ticket.into_iter().zip(&mut self.issued).enumerate() {
+            if let Some((higher, _)) = issued.range(number..).find(|(_, (at, _))| *at < began) {
+                return Err(format!("{number}, although {higher} was issued before its cluster began"));
+            }
+
+            // The commands of one entry share its index.
+            let is_repeated = |(_, issuer): (u64, u64)| part != 0 || issuer != cluster;
+            if issued.insert(number, (now, cluster)).is_some_and(is_repeated) {
+                return Err(format!("{number} again"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Has a test copy issue tickets, which nobody uses, for as long as it runs.
+pub(super) async fn exercise(node: &AnyNode) {
+    while office(node).propose(Command::Issue).await.is_ok() {
+        sleep(4 * POLL).await;
+    }
+}
+
+pub(super) async fn has_delivered_all(running: &Running) -> bool {
+    let is_empty = office(&running.node).read(|office| office.letters.is_empty());
+    matches!(running.process.ended.unless(is_empty).await, Some(Ok(true)))
+}
+
+fn office(node: &AnyNode) -> &Node<Office> {
+    node.typed()
+}
