@@ -154,26 +154,30 @@ impl<S: Replicate> Node<S> {
     /// After [`Error::Unknown`], the command may or may not be applied. After [`Error::Reply`] it was applied.
     /// After any other error it was not.
     pub async fn propose(&self, command: S::Command) -> Result<S::Reply> {
+        let deadline = self.propose_deadline();
         if self.may_lack_space_for(&command) {
-            let trial = self.admit_on_full_disk(&command);
+            let trial = self.admit_on_full_disk(&command, deadline);
             trial.await?;
         }
-        self.propose_regardless_of_space(command).await
+        self.propose_regardless_of_space(command, deadline).await
     }
 
-    async fn propose_regardless_of_space(&self, command: S::Command) -> Result<S::Reply> {
-        let deadline = Instant::now() + self.shared().submitter.limits().timeout;
+    fn propose_deadline(&self) -> Instant {
+        Instant::now() + self.shared().submitter.limits().timeout
+    }
+
+    async fn propose_regardless_of_space(&self, command: S::Command, deadline: Instant) -> Result<S::Reply> {
         let (command, required_version) = self.encode(command)?;
         let reply = self.any().propose(command, required_version, self.fence, deadline).await?;
         self.decode(reply, deadline).await
     }
 
     /// Refuses a command that would not make the state smaller.
-    fn admit_on_full_disk(&self, command: &S::Command) -> BoxedFuture<'_, Result<()>> {
+    fn admit_on_full_disk(&self, command: &S::Command, deadline: Instant) -> BoxedFuture<'_, Result<()>> {
         let shared = self.shared();
         let is_runnable = S::PrivateAdapter::required_version(command) <= shared.monitor.version();
         let encoded = S::PrivateAdapter::encode_for_trial(command).filter(|_| is_runnable);
-        shared.admit_on_full_disk(S::PrivateAdapter::variant_of(command), encoded)
+        shared.admit_on_full_disk(S::PrivateAdapter::variant_of(command), encoded, deadline)
     }
 
     fn may_lack_space_for(&self, command: &S::Command) -> bool {

@@ -120,7 +120,7 @@ impl<S: Typed> Node<S> {
 
         // A command that cannot be hashed cannot be encoded either, which has the better error.
         let header = limits.keys.header(key.as_ref(), hash::of(&command).unwrap_or_default())?;
-        let trial = self.may_lack_space_for(&command).then(|| self.admit_on_full_disk(&command));
+        let trial = self.may_lack_space_for(&command).then(|| self.admit_on_full_disk(&command, deadline));
         let (command, required_version) = self.encode(command)?;
 
         let admitted = match trial {

@@ -7,7 +7,7 @@ use std::{cmp::Ordering, collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use tokio::{
     sync::Mutex,
-    time::{Instant, timeout},
+    time::{Instant, timeout_at},
 };
 
 use super::shared::NodeShared;
@@ -33,16 +33,23 @@ impl NodeShared {
         &self,
         variant: Option<String>,
         command: Option<Bytes>,
+        deadline: Instant,
     ) -> BoxedFuture<'_, Result<()>> {
-        Box::pin(self.run_trial(variant, command))
+        Box::pin(async move {
+            let Ok(result) = timeout_at(deadline, self.run_trial(variant, command)).await else {
+                let why = "the command was not applied: a voter's disk is full, and there was no time to find out \
+                    whether the command frees space";
+                return Err(Error::Unavailable(why.into()));
+            };
+            result
+        })
     }
 
     async fn run_trial(&self, variant: Option<String>, command: Option<Bytes>) -> Result<()> {
         let command = command.ok_or(Error::NoSpace)?;
         let shape = (variant, command.len().max(1).ilog2());
 
-        let turn = timeout(self.submitter.limits().timeout, self.trials.0.clone().lock_owned());
-        let mut refused = turn.await.map_err(|_| Error::NoSpace)?;
+        let mut refused = self.trials.0.clone().lock_owned().await;
         refused.retain(|_, until| *until > Instant::now());
         if refused.contains_key(&shape) {
             return Err(Error::NoSpace);

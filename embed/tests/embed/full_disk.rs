@@ -186,6 +186,28 @@ async fn a_state_in_memory_takes_any_command_that_makes_it_smaller() {
     assert_eq!(node.status().await.failed_steps, 0);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_command_that_cannot_be_tried_fails_at_its_deadline() {
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    let disks = Disks::new();
+    let shared = disks.clone();
+    let start = move |builder: Builder, position| {
+        shared.attach(builder.propose_timeout(TIMEOUT), position).start(Unprepared::<1>::default())
+    };
+    let cluster = Cluster::start_with(3, start).await.unwrap();
+    let node = cluster.node(0);
+    disks.set(1, 100);
+    until(async || is_refusing(node).await).await;
+
+    cluster.partition([0]);
+    let began = tokio::time::Instant::now();
+    let remove = || Command::Remove(vec![1]);
+    let results = tokio::join!(node.propose(remove()), node.propose_once("key", remove()));
+
+    assert!(matches!(results, (Err(Error::Unavailable(_)), Err(Error::Unavailable(_)))), "{results:?}");
+    assert!(began.elapsed() < TIMEOUT + Duration::from_millis(100), "{:?}", began.elapsed());
+}
+
 #[tokio::test]
 async fn an_upgrade_waits_for_room_for_its_backup() {
     let (dir, disks) = (tempfile::tempdir().unwrap(), Disks::new());

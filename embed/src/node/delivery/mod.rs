@@ -191,7 +191,7 @@ impl<S: Typed<Command: Send, Reply: Send>> Source for TypedSource<S> {
     fn remove(&self, ids: Vec<u64>) -> BoxedFuture<'_, Result<()>> {
         let command = (self.closures.delivered)(ids.clone());
         Box::pin(async move {
-            match self.node.propose_regardless_of_space(command).await {
+            match self.node.propose_regardless_of_space(command, self.node.propose_deadline()).await {
                 // After `Error::Reply`, the command has been applied too.
                 Ok(_) | Err(Error::Reply(_)) => Ok(()),
                 // The command may be larger than the node allows.
