@@ -18,7 +18,7 @@ use axum::{
     routing::get,
 };
 use bytes::Bytes;
-use quorate::tables::{Table, TableApp, Tables, Tx};
+use quorate::tables::{AnyTable, Table, TableApp, Tables, Tx};
 use serde::{Deserialize, Serialize};
 
 const VALUES: Table<String, Bytes> = Table::new("values");
@@ -42,6 +42,7 @@ impl TableApp for Store {
     type Command = Command;
     type Reply = ();
     type Error = Refusal;
+    const TABLES: &'static [&'static dyn AnyTable] = &[&VALUES];
 
     fn apply(tx: &mut Tx, command: Command) -> Result<(), Refusal> {
         match command {

@@ -6,10 +6,11 @@
 //! | Do that regularly | [`Builder::backups`](crate::Builder::backups) |
 //! | Start a new cluster from a backup | [`Builder::restore`](crate::Builder::restore) |
 //! | Go on with one node, after a majority is lost for good | [`Recovery`] |
+//! | Start a node whose release computes another state | [`keep_state`] |
 //!
 //! A single lost node needs none of these: start it with an empty directory.
 
-pub use crate::node::backup::Recovery;
+pub use crate::node::backup::{Recovery, keep_state};
 // The server's commands are built from these. Not a stable interface.
 #[doc(hidden)]
 pub use crate::{

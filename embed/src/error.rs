@@ -119,11 +119,13 @@ impl Error {
     }
 }
 
-pub(crate) const ROLL_BACK: &str = "To roll back a release whose state a majority has confirmed, go on from that \
-    state: start one node after another with `adopt_confirmed_state(true)`";
+pub(crate) const ROLL_BACK: &str = "To roll back a release whose state has been confirmed, go on from that state: \
+    while it runs, call `keep_state_for_rollback` or run `quorate cluster keep-state MEMBER --rollback`";
 
-const LOST_FIELD: &str = "A renamed field needs `#[serde(rename)]`. To accept the loss of a field instead, start the \
-    nodes once with `stop_on_divergence(false)`";
+const ACCEPT: &str = "To go on with whatever this release computes instead, which changes acknowledged results on every \
+    member, stop all nodes, and call `quorate::backup::keep_state` or run `quorate cluster keep-state --dir` on one";
+
+const LOST_FIELD: &str = "A renamed field needs `#[serde(rename)]`";
 
 const REMOVE_CAUSE: &str = "Remove the cause, and start the node again. If the disk can no longer read that directory, \
     move it away first, and the node gets the state from a peer";
@@ -212,8 +214,8 @@ pub enum Stopped {
     /// The log or a snapshot gives another state than it did when it was written. The node has not served that state.
     #[error(
         "this release computes another state from {} than the one that was recorded{}, because `apply`, `migrate`, \
-         `state_hash` or the state's type has changed or is not deterministic. The data is intact. Either run the \
-         previous release, or raise `VERSION` and let `migrate` turn the change on. {}",
+         `state_hash` or the state's type has changed, or depends on a clock or on hash order. The data is intact. \
+         Either run the previous release, or raise `VERSION` and let `migrate` turn the change on. {}. {ACCEPT}",
         .index.map_or("the snapshot".to_owned(), |index| format!("the log up to index {index}")),
         .part.as_ref().map(|part| format!(" ({part} differs)")).unwrap_or_default(),
         if .index.is_some() { ROLL_BACK } else { LOST_FIELD }
@@ -222,7 +224,7 @@ pub enum Stopped {
     StateChanged {
         /// The entry after which the states differ, or `None` if a snapshot was read differently.
         index: Option<Index>,
-        /// For tables, a row that differs, if one is known.
+        /// What differs, if that is known.
         part: Option<String>,
     },
     /// A majority of the members agree on a state, and this node has another that it could not repair.

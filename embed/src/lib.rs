@@ -190,6 +190,6 @@ pub use {
     quorate_core::{self as core, NodeId},
     quorate_runtime_tokio as runtime,
     quorate_transport_quic::{Credentials, Secret},
-    replica::{Replica, ReplicaReply},
+    replica::{Replica, ReplicaReply, UnsettledReply},
     state::{App, Machine, Plain, Replicate, Typed},
 };

@@ -17,7 +17,7 @@ use crate::{
     format::{
         CodecError,
         envelope::{Envelope, Stamp},
-        hash::{self, StateHash},
+        hash,
     },
     formation,
     members::control::micros,
@@ -64,7 +64,7 @@ pub fn migrate_tables<S: TableService>(machine: &mut DiskMachine<Rows<S>>, entry
 #[must_use]
 pub fn stamped(command: &[u8], time: u64, seed: u64) -> Bytes {
     let stamp = Stamp { reading: time, ..Stamp::default() };
-    Envelope { fence: 0, wall: time, seed, stamp }.seal(command)
+    Envelope { fence: 0, wall: time, seed, stamp, key: Some([0; 16]) }.seal(command)
 }
 
 /// Migrates a machine that belongs to no node to `version`, in the log entry `entry`.
@@ -94,7 +94,7 @@ pub fn hash<T: Serialize>(value: &T) -> Option<u64> {
 
 /// Like `hash`, but ignores the order of lists too.
 pub fn unordered_hash<T: Serialize>(value: &T) -> Option<u64> {
-    StateHash::of(|| hash::of(value)).map(|hash| hash.contents)
+    hash::unordered(value)
 }
 
 /// Returns the time from the last entry until all timers are due, if any are pending.

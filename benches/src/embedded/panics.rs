@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, panic::resume_unwind, path::Path};
 
 use anyhow::Result;
 use bytes::Bytes;
-use quorate::tables::{Table, TableApp, Tx};
+use quorate::tables::{AnyTable, Table, TableApp, Tx};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -57,6 +57,7 @@ impl TableApp for OnTables {
     type Command = Command;
     type Reply = ();
     type Error = ();
+    const TABLES: &'static [&'static dyn AnyTable] = &[&ROWS, &WRITES];
 
     fn apply(tx: &mut Tx, command: Command) -> Result<(), ()> {
         let writes = tx.get(WRITES, ()).unwrap_or(0) + 1;

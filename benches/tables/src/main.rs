@@ -19,7 +19,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use hdrhistogram::Histogram;
 use quorate::{
     App, Node,
-    tables::{Table, TableApp, Tables, Tx, View},
+    tables::{AnyTable, Table, TableApp, Tables, Tx, View},
 };
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -75,6 +75,7 @@ impl TableApp for Store {
     type Command = Put;
     type Reply = ();
     type Error = ();
+    const TABLES: &'static [&'static dyn AnyTable] = &[&ROWS];
 
     fn apply(tx: &mut Tx, Put { first, count, value }: Put) -> Result<(), ()> {
         (first..first + count).for_each(|key| tx.insert(ROWS, key, &value));

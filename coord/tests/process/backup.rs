@@ -512,7 +512,9 @@ async fn inspect_verifies_the_data_of_an_application_and_restore_refuses_it() {
 
 #[tokio::test]
 async fn inspect_finds_tables_that_are_damaged_or_missing() {
-    use quorate::tables::{Table, TableApp, Tx};
+    use quorate::tables::{AnyTable, Table, TableApp, Tx};
+
+    const TEXT: Table<(), String> = Table::new("text");
 
     struct Text;
 
@@ -520,9 +522,10 @@ async fn inspect_finds_tables_that_are_damaged_or_missing() {
         type Command = ();
         type Reply = ();
         type Error = ();
+        const TABLES: &'static [&'static dyn AnyTable] = &[&TEXT];
 
         fn apply(tx: &mut Tx, (): ()) -> Result<(), ()> {
-            tx.insert(Table::<(), String>::new("text"), (), "x".repeat(1000));
+            tx.insert(TEXT, (), "x".repeat(1000));
             Ok(())
         }
     }

@@ -97,7 +97,16 @@ pub(super) enum Change {
     /// For an application: switch to the version of the newest release; earlier releases cannot start afterwards
     SwitchVersion,
     /// For an application: end a dispute, and replace every other state with this member's, even a majority's
-    KeepState { member: String },
+    KeepState {
+        #[arg(required_unless_present = "dir")]
+        member: Option<String>,
+        /// Also begin to roll back the build that this member runs
+        #[arg(long)]
+        rollback: bool,
+        /// In place of a member: the data directory of a stopped node, which keeps whatever its next start computes
+        #[arg(long, value_parser = path(), conflicts_with_all = ["member", "rollback"])]
+        dir: Option<PathBuf>,
+    },
     /// For an application: set its time to that of the nodes' clocks, even if it goes back
     ResetClock,
 }

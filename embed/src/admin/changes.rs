@@ -115,11 +115,15 @@ pub(super) async fn make(client: &Client, change: &Change) -> Result<Output, Fai
             let version = switch_version(client, &overview, leader()?).await?;
             Output::done(&format!("the cluster is at version {version}"), json!({ "version": version }))
         }
-        Change::KeepState { member } => {
-            let member = overview.find(member)?;
-            ask(member, Action::KeepState(member.id), LONG).await?;
+        Change::KeepState { member, rollback, .. } => {
+            let member = overview.find(member.as_deref().unwrap_or_default())?;
+            let action = if *rollback { Action::KeepStateForRollback } else { Action::KeepState };
+            ask(member, action(member.id), LONG).await?;
+
             let id = member.id.to_string();
-            Output::done(&format!("the state of node {id} is the confirmed one"), json!({ "kept": id }))
+            let next =
+                if *rollback { ". Now restart one node after another with the previous release" } else { "" };
+            Output::done(&format!("the state of node {id} is the confirmed one{next}"), json!({ "kept": id }))
         }
         Change::ResetClock => {
             ask(leader()?, Action::ResetClock(()), SHORT).await?;

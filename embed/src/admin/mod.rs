@@ -32,7 +32,7 @@
 // | `overview` | Asks all members, and counts the quorum |
 // | `changes` | The commands that change a running cluster |
 // | `show` | Prints the status |
-// | `recover` | The command for a lost quorum |
+// | `recover` | The commands for a stopped node |
 mod arguments;
 mod changes;
 mod overview;
@@ -49,7 +49,7 @@ use clap::Parser;
 use serde_json::{Value, json};
 
 use crate::settings::escape::{escape, escape_json};
-use arguments::{Connection, Task};
+use arguments::{Change, Connection, Task};
 use overview::Client;
 
 #[doc(hidden)]
@@ -140,6 +140,7 @@ impl Command {
                 let json = json!({ "member": id.to_string(), "safe": is_safe, "reason": text });
                 Ok(Output::of_check(text, json, is_safe))
             }
+            Task::Change(Change::KeepState { dir: Some(dir), .. }) => recover::keep_state(dir),
             Task::Change(change) => changes::make(&client()?, change).await,
             Task::Skip { step } => changes::skip(&client()?, *step).await,
             Task::Recover { dir, undo: true, .. } => recover::undo(dir),

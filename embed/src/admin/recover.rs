@@ -1,4 +1,4 @@
-//! `recover`: makes a stopped node the only member of a new cluster.
+//! The commands for a stopped node. `recover` makes it the only member of a new cluster.
 
 use std::{
     io::{self, IsTerminal as _, Write as _},
@@ -9,7 +9,11 @@ use quorate_storage_redb::Forced;
 use serde_json::json;
 
 use super::{Failure, Output};
-use crate::{error::Error, node::backup::Recovery, settings::escape::escape_path};
+use crate::{
+    error::Error,
+    node::backup::{self, Recovery},
+    settings::escape::escape_path,
+};
 
 /// What a recovery needs to know about the server's data. Not a stable interface.
 #[derive(Clone, Copy, Debug)]
@@ -23,6 +27,12 @@ pub(super) fn run(dir: &Path, is_confirmed: bool, server: Option<ServerData>) ->
 
     let text = "the node is the only member of a new cluster. Start it as usual, and the others with empty directories. Then follow `quorate cluster status`";
     Ok(Output::done(text, json!({ "recovered": dir.display().to_string() })))
+}
+
+pub(super) fn keep_state(dir: &Path) -> Result<Output, Failure> {
+    backup::keep_state(dir).map_err(failure)?;
+    let text = "the node keeps whatever state its next start computes, in place of every other member's. It refuses while a majority runs with another";
+    Ok(Output::done(text, json!({ "kept": dir.display().to_string() })))
 }
 
 pub(super) fn undo(dir: &Path) -> Result<Output, Failure> {

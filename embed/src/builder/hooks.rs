@@ -16,6 +16,8 @@ pub struct Hooks {
     pub environment: Option<Environment>,
     /// Replaces the size of a snapshot from which followers take turns, and the leader fetches one of theirs.
     pub large_state_bytes: Option<u64>,
+    /// Stops the node at a step that fails, and executes none twice. The simulator reports both faults in its own way.
+    pub stops_at_failure: bool,
     /// Replaces only the network, in a test cluster.
     pub(crate) network: Option<Arc<dyn Network>>,
     /// Replaces only the wall clock.

@@ -59,11 +59,7 @@ pub fn builder(dir: impl Into<PathBuf>) -> Builder {
         propose_timeout: Duration::from_secs(30),
         max_command_bytes: None,
         keys: KeyLimits::DEFAULT,
-        stop_on_divergence: true,
-        adopt_confirmed_state: false,
         switch_manually: false,
-        stop_on_panic: false,
-        verify_snapshots: true,
         config: NodeConfig { state_hash_every: Some(COMPARE_EVERY), ..NodeConfig::default() },
         event_buffer: 8192,
         table_cache_bytes: 8 << 20,
@@ -114,11 +110,7 @@ pub struct Builder {
     propose_timeout: Duration,
     max_command_bytes: Option<usize>,
     keys: KeyLimits,
-    stop_on_divergence: bool,
-    adopt_confirmed_state: bool,
     switch_manually: bool,
-    stop_on_panic: bool,
-    verify_snapshots: bool,
     config: NodeConfig,
     event_buffer: usize,
     table_cache_bytes: usize,
@@ -288,51 +280,11 @@ impl Builder {
         self
     }
 
-    /// Sets whether the node gives up a state that is not the [confirmed](crate::App#determinism) one: by repairing it, or
-    /// by stopping with [`Stopped::Diverged`] or [`Stopped::StateChanged`]. Default `true`.
-    ///
-    /// With `false`, it logs an error and **serves, stores and passes on the different state**. If it starts while no
-    /// state can get a majority, it calls [`Node::keep_state`] for itself.
-    ///
-    /// [`Stopped::Diverged`]: crate::Stopped::Diverged
-    /// [`Stopped::StateChanged`]: crate::Stopped::StateChanged
-    pub const fn stop_on_divergence(mut self, stop: bool) -> Self {
-        self.stop_on_divergence = stop;
-        self
-    }
-
-    /// Sets whether the node fetches the confirmed state from a peer whenever its release does not reproduce it, instead
-    /// of stopping. Set it to [roll back](crate::App#rolling-back) a release that has changed the state without a new
-    /// version. The node then also writes a snapshot when it shuts down. Default `false`.
-    ///
-    /// Turn it off again afterwards, because it also lets the next such release start.
-    pub const fn adopt_confirmed_state(mut self, adopt: bool) -> Self {
-        self.adopt_confirmed_state = adopt;
-        self
-    }
-
     /// Sets whether the switch to a new [version](crate::App#upgrades) waits for [`Node::switch_version`], so that a
     /// release can run on all nodes and still be rolled back. One member that sets it holds back the whole cluster. A
     /// new cluster switches at once. Default `false`.
     pub const fn switch_manually(mut self, manually: bool) -> Self {
         self.switch_manually = manually;
-        self
-    }
-
-    /// Sets whether the node stops when a command or a timer [panics](crate::App#panics), or cannot be decoded. If all
-    /// nodes do, the cluster stays down until it runs a corrected release. Default `false`.
-    pub const fn stop_on_panic(mut self, stop: bool) -> Self {
-        self.stop_on_panic = stop;
-        self
-    }
-
-    /// Sets whether each snapshot of a [`Service`] is decoded and compared with the state before it replaces the log.
-    /// That briefly takes memory for another copy. Set it alike on all nodes, because they pass snapshots on.
-    /// With `false`, snapshots hold no hash, and a wrong serde attribute **can lose data**. The next start then fails,
-    /// unless you accept the loss with
-    /// [`stop_on_divergence(false)`](Builder::stop_on_divergence). Default `true`.
-    pub const fn verify_snapshots(mut self, verify: bool) -> Self {
-        self.verify_snapshots = verify;
         self
     }
 
@@ -445,8 +397,8 @@ impl Builder {
     }
 
     /// **Advanced.** Changes the runtime's settings, such as the snapshot policy. The defaults are the runtime's,
-    /// except that `state_hash_every` is 10,000, and is skipped for a slow hash. With `None`, replicas never compare
-    /// their states, and hash them only for snapshots and at shutdown.
+    /// except that `state_hash_every` is 10,000, and is skipped for a slow hash. It only feeds the runtime's
+    /// metrics: the [comparisons](crate::App#determinism) do not depend on it.
     pub fn config(mut self, change: impl FnOnce(&mut NodeConfig)) -> Self {
         change(&mut self.config);
         self

@@ -8,16 +8,18 @@ use quorate_runtime_tokio::{Resend, SnapshotLimits};
 use super::{Builder, skips::Skips};
 use crate::{
     cluster::{self, DiskSpace},
-    env::{BoxedFuture, Environment, build},
+    confirm::{Failure, Record},
+    env::{BoxedFuture, Environment, MachineContext, build, notes},
     error::{Error, Result},
-    format::envelope,
+    format::{envelope, names::Application},
     formation::{RaftBuilder, Settings, Start, address::Address, system},
+    legacy::RecordedHash,
     members::control::{RegistryType, Seats},
     node::{CheckPolicy, Guard, Limits, Options, entry_overhead},
     problem::record_panic_locations,
     replica::Checks,
     settings,
-    state::{Kind, Monitor},
+    state::{Kind, Monitor, recode::Recoder},
 };
 
 /// The highest [`Builder::max_command_bytes`]. With its overhead, such a command fits into the largest log entry.
@@ -39,6 +41,17 @@ const MIN_UNCONFIRMED: u64 = 16 << 20;
 /// A node that has stopped waits this many ticks for a call of its state machine to return.
 const ABANDON_TICKS: u32 = 5;
 
+/// What a start knows about the application, without its types.
+pub(super) struct Release {
+    pub(super) kind: Kind,
+    pub(super) version: u32,
+    pub(super) type_name: &'static str,
+    pub(super) application: Application,
+    pub(super) recoder: Option<Recoder>,
+    /// The hash of the state with which the node is started.
+    pub(super) initial_hash: Option<u64>,
+}
+
 /// The checked settings of a [`Node`](crate::Node). Every attempt to start it uses the same plan.
 pub(super) struct Plan {
     builder: Builder,
@@ -48,14 +61,9 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Checks the settings for a state of this `kind`, whose release has the version `app`.
-    pub(super) fn new(
-        mut builder: Builder,
-        kind: Kind,
-        app: u32,
-        type_name: &'static str,
-        initial_hash: Option<u64>,
-    ) -> BoxedFuture<'static, Result<Self>> {
+    /// Checks the settings.
+    pub(super) fn new(mut builder: Builder, release: Release) -> BoxedFuture<'static, Result<Self>> {
+        let Release { kind, version, type_name, application, recoder, initial_hash } = release;
         Box::pin(async move {
             let limits = builder.limits(kind.uses_context()).map_err(Error::Config)?;
             let event_buffer = builder.event_buffer;
@@ -90,14 +98,20 @@ impl Plan {
             let policy = CheckPolicy {
                 build: build_of(executable, type_name),
                 tick: config.election_timeout,
-                compares: config.state_hash_every.is_some(),
-                stops: builder.stop_on_divergence,
-                adopts: builder.adopt_confirmed_state,
                 switches_manually: builder.switch_manually,
                 large_state_bytes: builder.hooks.large_state_bytes,
             };
 
-            let options = Options { kind, release: app, policy, limits, initial_hash, operations };
+            let options = Options {
+                kind,
+                release: version,
+                application,
+                recoder,
+                policy,
+                limits,
+                initial_hash,
+                operations,
+            };
             Ok(Self { builder, options, snapshot_speedup, skips })
         })
     }
@@ -107,18 +121,32 @@ impl Plan {
         if self.options.kind.uses_context() { self.builder.event_buffer } else { 1 }
     }
 
-    pub(super) fn checks(&self) -> Checks {
-        let CheckPolicy { compares, stops, adopts, build, .. } = self.options.policy;
-        let unconfirmed_limit =
-            self.builder.config.snapshots.bytes.saturating_mul(UNCONFIRMED_SNAPSHOTS).max(MIN_UNCONFIRMED);
+    /// Returns what a new replica must know about its node, and what its replay must reproduce.
+    pub(super) fn checks(&self, context: &MachineContext, monitor: &Monitor) -> (Checks, Option<Record>) {
+        // A machine that only tries a backup has no directory of its own.
+        let node = context.identities.first().map(|identity| identity.node.0);
+        let note = |name| if node.is_some() { context.disk.read_note(name) } else { Vec::new() };
+        let build = self.options.policy.build;
 
-        // Only a node that compares hashes and stops on a difference waits for a confirmation before it
-        // compacts its log.
-        let awaits_confirmation = compares && stops;
-        let max_unconfirmed = if awaits_confirmation { unconfirmed_limit } else { u64::MAX };
+        // The operator's word also covers a step that fails now.
+        let is_accepting = !note(notes::KEEP_STATE).is_empty();
+        monitor.is_accepting.set(is_accepting);
+        monitor.failures.set_build(if is_accepting { Failure::EVERY_BUILD } else { build });
 
-        let stops_at_panic = self.builder.stop_on_panic;
-        Checks { compares, enforces: stops, adopts, max_unconfirmed, stops_at_panic, build }
+        let snapshot_bytes = self.builder.config.snapshots.bytes;
+        let max_unconfirmed = snapshot_bytes.saturating_mul(UNCONFIRMED_SNAPSHOTS).max(MIN_UNCONFIRMED);
+        let disk = Some(context.disk.clone());
+        let stops_at_failure = self.builder.hooks.stops_at_failure;
+        let checks = Checks { node, disk, compares: true, max_unconfirmed, build, stops_at_failure };
+
+        let legacy = context.recorded_hash.map(|RecordedHash { index, term, hash }| Record {
+            index,
+            term,
+            hash: Some(hash),
+            ..Record::default()
+        });
+        let record = legacy.or_else(|| Record::from_bytes(&note(notes::RECORD)));
+        (checks, record)
     }
 
     /// Prepares a new replica's monitor for steps that fail. `dir` is the node's directory, if it has a real one.
@@ -129,8 +157,6 @@ impl Plan {
     ) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
             let Options { policy, kind, operations, .. } = &self.options;
-            monitor.failures.set_build(policy.build);
-
             if let Some(dir) = dir
                 && kind.is_typed()
             {

@@ -1,4 +1,4 @@
-//! The steps that an operator skips, because they end the process or hang (decision 53).
+//! The steps that an operator skips, because they end the process or hang (decision 67).
 
 use std::{collections::BTreeSet, env, path::Path, time::Duration};
 

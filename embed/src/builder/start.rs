@@ -12,7 +12,10 @@ use std::{
 use quorate_core::{StateError, StateMachine};
 use quorate_runtime_tokio::{self as runtime, AnyMachine};
 
-use super::{Builder, builder, plan::Plan};
+use super::{
+    Builder, builder,
+    plan::{Plan, Release},
+};
 use crate::{
     cluster::{Member, Running},
     env::{MachineContext, StateDir, state_dir::Contents},
@@ -61,9 +64,7 @@ impl Builder {
     /// release is older than the cluster's version, or computes another state.
     pub async fn start<A: Service>(self, app: A) -> Result<Node<A>> {
         let mut machine = Machine::new(app);
-        machine.snapshots.verify = self.verify_snapshots;
         machine.snapshots.store_hash = true;
-        machine.snapshots.enforce_hash = self.stop_on_divergence;
 
         let initial_hash = machine.state_hash();
         self.start_node(Ok(initial_hash), move |_, sinks| ready(Ok(machine.clone().connected_to(sinks))))
@@ -79,12 +80,7 @@ impl Builder {
     pub async fn start_tables<S: TableService>(mut self) -> Result<Node<Tables<S>>> {
         self.state = Contents::Tables;
         let cache_bytes = self.table_cache_bytes;
-        let trusts_past = self.stop_on_divergence && !self.adopt_confirmed_state;
-        let open = move |dir: &Arc<dyn StateDir>| {
-            let rows = Rows::open(dir.clone(), cache_bytes)?;
-            Ok(if trusts_past { rows } else { rows.without_recent_steps() })
-        };
-        self.start_on_disk(open).await
+        self.start_on_disk(move |dir| Rows::open(dir.clone(), cache_bytes)).await
     }
 
     /// Like [`Builder::start`], for a state in your own [database](crate::engine). `open` opens or creates it in the
@@ -105,8 +101,8 @@ impl Builder {
     /// called again if the node has to replace its data. The machine must keep its state in memory; for one on disk,
     /// see [`Builder::start_engine`].
     ///
-    /// It has no versions and no recorded initial state. To roll out another `state_hash`, turn off
-    /// [`stop_on_divergence`](Builder::stop_on_divergence) until all nodes have it.
+    /// It has no versions and no recorded initial state. To roll out another `state_hash`, first give all nodes a
+    /// release in which it returns `None`.
     ///
     /// # Errors
     /// As [`Builder::start`].
@@ -184,14 +180,15 @@ impl Builder {
         let health = self.health();
         let start = async {
             let observer = self.hooks.observer()?;
-            let plan = Plan::new(
-                self,
-                S::PrivateAdapter::KIND,
-                S::PrivateAdapter::VERSION,
-                type_name::<S>(),
-                initial_hash?,
-            )
-            .await?;
+            let release = Release {
+                kind: S::PrivateAdapter::KIND,
+                version: S::PrivateAdapter::VERSION,
+                type_name: type_name::<S>(),
+                application: S::PrivateAdapter::names(),
+                recoder: S::PrivateAdapter::RECODER,
+                initial_hash: initial_hash?,
+            };
+            let plan = Plan::new(self, release).await?;
 
             // The attempts take turns, but the compiler cannot know that.
             let new = Mutex::new(new);
@@ -216,7 +213,7 @@ async fn attempt<S: Replicate, F: Future<Output = Result<S::Machine>>>(
 ) -> Result<Node<S>> {
     let monitor = &sinks.monitor;
     let new_replica = |context: MachineContext| {
-        let recorded_hash = context.recorded_hash;
+        let (checks, record) = plan.checks(&context, monitor);
         // A machine that only tries a backup has no directory of its own.
         let dir = context.disk.path().filter(|_| !context.identities.is_empty());
         let watched = plan.watch_steps(monitor, dir);
@@ -225,7 +222,7 @@ async fn attempt<S: Replicate, F: Future<Output = Result<S::Machine>>>(
         async move {
             watched.await;
             let replica = Replica::new::<S>(machine.await?, monitor.clone())?;
-            Ok(AnyMachine::new(replica.with_checks(plan.checks(), recorded_hash)))
+            Ok(AnyMachine::new(replica.with_checks(checks, record)))
         }
     };
 

@@ -64,7 +64,7 @@ impl Builder {
     ///
     /// | `QUORATE_` and | Sets |
     /// | --- | --- |
-    /// | `SWITCH_MANUALLY`, `ADOPT_CONFIRMED_STATE`, `STOP_ON_DIVERGENCE`, `PROPOSE_TIMEOUT` | The settings with these names |
+    /// | `SWITCH_MANUALLY`, `PROPOSE_TIMEOUT` | The settings with these names |
     /// | `IDEMPOTENCY_LIFETIME`, `IDEMPOTENCY_KEYS` | [`remember_keys`](Builder::remember_keys) |
     ///
     /// A time looks like `500ms` or `1h30m`, a size like `64MiB`, and a switch is `true` or `false`. The running node
@@ -190,9 +190,7 @@ impl Variables {
 
         builder.restore = self.path("RESTORE")?;
         builder.resume = self.value("RESUME", |id| settings::cluster_id(id).map(|_| id.to_owned()))?;
-        self.update(&mut builder.switch_manually, "SWITCH_MANUALLY", settings::boolean)?;
-        self.update(&mut builder.adopt_confirmed_state, "ADOPT_CONFIRMED_STATE", settings::boolean)?;
-        self.update(&mut builder.stop_on_divergence, "STOP_ON_DIVERGENCE", settings::boolean)
+        self.update(&mut builder.switch_manually, "SWITCH_MANUALLY", settings::boolean)
     }
 
     fn archive(&self) -> Result<Option<archive::Settings>, String> {
@@ -348,7 +346,7 @@ mod tests {
              PRIORITY=4;MAX_LEARNERS=5;HEARTBEAT_INTERVAL=60;ELECTION_TIMEOUT=2s;PROPOSE_TIMEOUT=4s;\
              IDEMPOTENCY_LIFETIME=1d;IDEMPOTENCY_KEYS=9;SNAPSHOT_ENTRIES=10;SNAPSHOT_BYTES=1MiB;SNAPSHOT_KEEP=11;\
              SNAPSHOT_RATE=0;BACKUP_DIR=b;BACKUP_INTERVAL=10m;BACKUP_KEEP=12;RESTORE=r;SWITCH_MANUALLY=on;\
-             ADOPT_CONFIRMED_STATE=1;STOP_ON_DIVERGENCE=false;BACKUP_SERVICE_HOST=10.0.0.1;ENDPOINTS=c:3",
+             BACKUP_SERVICE_HOST=10.0.0.1;ENDPOINTS=c:3",
         );
 
         let seconds = Duration::from_secs;
@@ -368,8 +366,6 @@ mod tests {
             .backups("b", seconds(600), 12)
             .restore("r")
             .switch_manually(true)
-            .adopt_confirmed_state(true)
-            .stop_on_divergence(false)
             .config(|config| {
                 config.heartbeat_interval = Some(Duration::from_millis(60));
                 config.snapshots.entries = 10;

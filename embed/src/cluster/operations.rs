@@ -37,6 +37,12 @@ pub(crate) trait Application: Send + Sync {
     /// Returns whether a linearizable read succeeds, on a state that may be shown.
     fn can_read(&self) -> BoxedFuture<'_, bool>;
 
+    /// Waits until no failed step keeps the state from being copied.
+    fn until_copyable(&self) -> BoxedFuture<'_, ()>;
+
+    /// Returns how often one has, or the state has been replaced. A copy from such a moment is of no use.
+    fn spoiled_copies(&self) -> u64;
+
     /// Returns whether only a restart can help.
     fn is_stuck(&self) -> bool;
 
@@ -105,6 +111,10 @@ pub(crate) struct Running {
 }
 
 impl Operations {
+    pub(crate) const fn cluster(&self) -> u64 {
+        self.members.cluster
+    }
+
     pub(crate) fn backup_dir(&self) -> Option<PathBuf> {
         self.schedule.as_ref().map(|schedule| schedule.dir.clone())
     }

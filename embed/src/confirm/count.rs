@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::verdicts::{Verdicts, Vote};
+use super::verdicts::{Failure, Step, Unsettled, Verdicts, Vote};
 use crate::format::hash::StateHash;
 
 /// The maximum number of open comparisons. It is reached only while no majority reports; the oldest are then dropped.
@@ -39,6 +39,12 @@ pub(crate) struct Count {
     /// The members that have reported a full disk in [`legacy`](crate::legacy) entries.
     #[prost(uint64, repeated, tag = "11")]
     pub(crate) full_disks: Vec<u64>,
+    /// The build that the operator is rolling back. Meanwhile a node that differs fetches a state, instead of stopping.
+    #[prost(fixed64, optional, tag = "12")]
+    pub(crate) rollback: Option<u64>,
+    /// The comparison that has ended the last rollback. No release reproduces the log before it.
+    #[prost(uint64, tag = "13")]
+    pub(crate) rolled_back_at: u64,
 }
 
 /// The latest confirmed state.
@@ -64,12 +70,12 @@ pub(crate) struct Comparison {
     pub(crate) index: u64,
     /// At most one per member.
     #[prost(message, repeated, tag = "2")]
-    pub(crate) reports: Vec<Report>,
+    pub(crate) reports: Vec<HashReport>,
 }
 
 /// A member's hash at a comparison.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub(crate) struct Report {
+pub(crate) struct HashReport {
     #[prost(uint64, tag = "1")]
     pub(crate) node: u64,
     #[prost(uint64, tag = "2")]
@@ -80,18 +86,31 @@ pub(crate) struct Report {
     /// The latest confirmation that the member has passed.
     #[prost(uint64, tag = "4")]
     pub(crate) basis: u64,
-    /// A verdict has overruled the member. Unlike one that abstains, it does not accept just any state.
+    /// Its state is being replaced. Unlike one that abstains, it does not accept just any state.
     #[prost(bool, tag = "5")]
     pub(crate) is_aside: bool,
 }
 
-/// Says that a member had the confirmed hash at a comparison for which it has not reported.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub(crate) struct Matched {
+/// What a member tells the others about its replica. The first five fields are those of a [`HashReport`].
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct Report {
     #[prost(uint64, tag = "1")]
     pub(crate) node: u64,
+    /// 0 if it reports no hash.
     #[prost(uint64, tag = "2")]
     pub(crate) comparison: u64,
+    #[prost(message, optional, tag = "3")]
+    pub(crate) hash: Option<StateHash>,
+    #[prost(uint64, tag = "4")]
+    pub(crate) basis: u64,
+    #[prost(bool, tag = "5")]
+    pub(crate) is_aside: bool,
+    /// The steps that have failed there, and are not settled.
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) failures: Vec<Failure>,
+    /// A comparison at which it had the confirmed hash, if the cluster needs to know that, or 0.
+    #[prost(uint64, tag = "7")]
+    pub(crate) matched: u64,
 }
 
 /// A pause in which no command is applied, so that one member can work with an unchanging state.
@@ -113,6 +132,9 @@ pub(crate) struct Hold {
     /// Whether the state is kept even if it has departed from a confirmed one. Only an operator may decide that.
     #[prost(bool, tag = "6")]
     pub(crate) may_have_departed: bool,
+    /// What [`Count::rollback`] becomes once the state is kept.
+    #[prost(fixed64, optional, tag = "7")]
+    pub(crate) rollback: Option<u64>,
 }
 
 impl Count {
@@ -139,8 +161,36 @@ impl Count {
             comparison.reports.retain(|report| voters.contains(&report.node));
         }
 
+        // The members of an earlier release have announced no builds.
+        if !self.verdicts.builds.is_empty() {
+            self.verdicts.builds.retain(|id, _| is_member(id));
+            self.verdicts.follow_builds(voters, index);
+        }
+
         // With fewer voters, the remaining reports may be a majority.
         self.tally()
+    }
+
+    /// Notes the build that a member has announced at `index`, or with `None` that it is silent.
+    pub(crate) fn announce(&mut self, index: u64, node: u64, build: Option<u64>) {
+        if let Some(build) = build {
+            self.verdicts.builds.insert(node, build);
+        } else {
+            // It may return with an intact state. Until then it is waived like any silent voter.
+            self.verdicts.builds.remove(&node);
+            self.verdicts.vote(Vote { node, ..Vote::default() }, self.confirmed.index);
+        }
+        self.verdicts.follow_builds(&self.voters, index);
+    }
+
+    /// Returns the last settled step. A confirmation lets all earlier steps stand that have no verdict.
+    pub(crate) fn settled(&self) -> Step {
+        self.verdicts.decided.max(Step::end_of(self.confirmed.index))
+    }
+
+    /// Once the steps of a result are settled, returns whether it may be shown.
+    pub(crate) fn judge(&self, result: &Unsettled) -> Option<bool> {
+        (result.through <= self.settled()).then(|| self.verdicts.agree_with(result))
     }
 
     /// Returns the voters with a full disk, for which the cluster refuses growth. It can do without a learner.
@@ -179,12 +229,24 @@ impl Count {
 
     /// Counts a report. Returns whether it confirms a comparison.
     pub(crate) fn report(&mut self, report: Report) -> bool {
-        let Report { node, comparison: index, hash, basis, is_aside } = report;
+        let Report { node, comparison, hash, basis, is_aside, failures, matched } = report;
+        if self.voters.contains(&node) {
+            self.verdicts.vote(Vote { node, failures, is_aside }, self.confirmed.index);
+        }
+        if matched > 0 {
+            self.matched(node, matched);
+        }
+        comparison > 0 && self.count_hash(HashReport { node, comparison, hash, basis, is_aside })
+    }
+
+    fn count_hash(&mut self, report: HashReport) -> bool {
+        let HashReport { node, comparison: index, hash, basis, is_aside } = report;
 
         // While a member's state is being chosen, its report confirms alone, and no other counts.
         if let Some(hold) = self.chooser() {
             let is_chosen = hold.node == node && hold.index == index;
             if is_chosen {
+                self.rollback = hold.rollback;
                 self.hold = None;
                 self.obsolete = index;
                 self.confirm(Confirmed { index, hash, members: vec![node], is_chosen });
@@ -195,7 +257,7 @@ impl Count {
         // A report that arrives after the confirmation still shows that its sender had that state.
         let is_late_match = index == self.confirmed.index && !is_aside && is_same(hash, self.confirmed.hash);
         if is_late_match {
-            self.matched(Matched { node, comparison: index });
+            self.matched(node, index);
         }
 
         // A sender that has not passed the latest confirmation may have departed from it without knowing.
@@ -211,7 +273,7 @@ impl Count {
         comparison.reports.push(report);
 
         let differs =
-            |other: &Report| hash.zip(other.hash).is_some_and(|(ours, theirs)| !ours.matches(theirs));
+            |other: &HashReport| hash.zip(other.hash).is_some_and(|(ours, theirs)| !ours.matches(theirs));
         if comparison.reports.iter().any(differs) {
             self.disputed = self.disputed.max(index);
         }
@@ -219,13 +281,7 @@ impl Count {
         self.tally()
     }
 
-    pub(crate) fn vote(&mut self, vote: Vote) {
-        if self.voters.contains(&vote.node) {
-            self.verdicts.vote(vote, self.confirmed.index);
-        }
-    }
-
-    pub(crate) fn matched(&mut self, Matched { node, comparison }: Matched) {
+    fn matched(&mut self, node: u64, comparison: u64) {
         // An earlier comparison may precede commands that were acknowledged before the learner was added.
         let is_proof = |added: &u64| (added + 1..=self.confirmed.index).contains(&comparison);
         if self.unproven.get(&node).is_some_and(is_proof) {
@@ -237,6 +293,11 @@ impl Count {
         }
     }
 
+    /// Returns whether no member that answers runs the bad build any more. The next confirmation then ends the rollback.
+    pub(super) fn is_rollback_done(&self) -> bool {
+        self.rollback.zip(self.verdicts.shared_build()).is_some_and(|(bad, (shared, _))| shared != bad)
+    }
+
     /// Returns the hold, if it is one that keeps a member's state.
     pub(crate) fn chooser(&self) -> Option<&Hold> {
         self.hold.as_ref().filter(|hold| hold.keeps_state)
@@ -245,19 +306,6 @@ impl Count {
     /// Returns the index of the latest comparison, open or confirmed.
     pub(crate) fn latest(&self) -> u64 {
         self.open.last().map_or(self.confirmed.index, |comparison| comparison.index)
-    }
-
-    /// Returns whether some comparison can get no majority, whatever the missing voters report.
-    pub(crate) fn is_deadlocked(&self) -> bool {
-        self.open.iter().any(|comparison| {
-            let missing = self.voters.len().saturating_sub(comparison.reports.len());
-            let largest = comparison.leading().map_or(0, |(_, members)| members.len());
-            let counted =
-                comparison.not_aside(self.voters.len()).saturating_sub(comparison.abstainers().len());
-
-            let can_reach_majority = (largest + missing) * 2 > counted;
-            largest > 0 && !can_reach_majority
-        })
     }
 
     /// Confirms the latest comparison that has a majority. Returns whether there is one.
@@ -277,6 +325,11 @@ impl Count {
         // that they have departed.
         for comparison in &mut self.open {
             comparison.reports.clear();
+        }
+
+        if self.is_rollback_done() {
+            self.rollback = None;
+            self.rolled_back_at = confirmed.index;
         }
 
         self.disputed = 0;

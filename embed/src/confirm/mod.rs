@@ -1,15 +1,24 @@
-//! Which states a majority has confirmed, and whether this replica shares them (decision 51). Nothing here does I/O.
+//! Which results are settled, and whether this replica has them (decision 67). Nothing here does I/O.
 //!
-//! | Module | Job |
-//! | --- | --- |
-//! | `count` | Counts the members' reports. It is replicated |
-//! | `verdicts` | Counts the members' votes on failed steps (decision 53). It is replicated |
-//! | `standing` | Compares this replica's own hashes and failures with the results. It is local |
+//! | Module | Job | Replicated |
+//! | --- | --- | --- |
+//! | `count` | Counts the members' hashes | Yes |
+//! | `verdicts` | Settles which steps have failed | Yes |
+//! | `builds` | Tells which build may show a step at once | Yes |
+//! | `standing` | Compares this replica's own hashes and failures with those, and says what it must report | No |
+//! | `leader` | Says what only the leader may propose | No |
+//! | `record` | Sums up what a sole voter has shown since the last confirmation | No |
 
+mod builds;
 mod count;
+mod leader;
+mod record;
 mod standing;
 mod verdicts;
 
-pub(crate) use count::{Count, Hold, Matched, Report};
+pub(crate) use builds::STOPPING;
+pub(crate) use count::{Count, HashReport, Hold, Report};
+pub(crate) use leader::{Duty, Leader, Peers};
+pub(crate) use record::{Outcomes, Record};
 pub(crate) use standing::{Cause, Departure, Standing};
-pub(crate) use verdicts::{Failure, Obstacle, Replies, Step, Verdict, Vote};
+pub(crate) use verdicts::{Failure, MAX_STEPS, Obstacle, Step, Unsettled, Verdict, Vote};

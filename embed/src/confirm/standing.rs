@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Count, Failure, Hold, Matched, Report, Step, Verdict, Vote, verdicts::MAX_STEPS};
+use super::{Count, Failure, HashReport, Hold, MAX_STEPS, Report, Step, Verdict};
 use crate::format::hash::StateHash;
 
 /// What a replica knows beyond the replicated [`Count`].
@@ -18,13 +18,13 @@ pub(crate) struct Standing {
     /// That match proves its state right. It does not if the replica abstains.
     pub(crate) is_witness: bool,
     pub(crate) departure: Option<Departure>,
-    /// Equal states were found to have different hashes, so this replica abstains.
-    pub(crate) is_arbitrary: bool,
+    /// A [rollback](Count::rollback) has been under way since the last match, so a difference is expected.
+    pub(crate) is_rolling_back: bool,
     /// The state comes from an earlier run's checkpoint, and has not matched a confirmation since.
     pub(crate) is_inherited: bool,
     /// How often the state was replaced by a snapshot.
     pub(crate) restores: u64,
-    /// The first of this replica's failures that await a verdict.
+    /// The first of this replica's failures that await a verdict: one more than a verdict can hold.
     undecided: Vec<Failure>,
     /// The entry of a failed step that has left the state half changed, until the state is rebuilt.
     pub(crate) broken_at: Option<u64>,
@@ -40,6 +40,8 @@ pub(crate) struct Departure {
     /// This release is not to blame, because an earlier run computed the state.
     pub(crate) is_inherited: bool,
     pub(crate) cause: Cause,
+    /// Its own snapshot and log may still lead to the confirmed state.
+    pub(crate) may_rebuild: bool,
 }
 
 /// How a departure has shown.
@@ -58,14 +60,9 @@ pub(crate) enum Cause {
 }
 
 impl Cause {
-    /// Returns whether it concerns the outcome of a step, which no setting lets a replica keep.
+    /// Returns whether it concerns the outcome of a step.
     pub(crate) const fn is_outcome(self) -> bool {
         matches!(self, Self::Failure(_) | Self::Verdict { .. })
-    }
-
-    /// Returns whether the state must be replaced whatever the settings are. The replica stands aside meanwhile.
-    pub(crate) const fn is_binding(self) -> bool {
-        self.is_outcome() || matches!(self, Self::Damage)
     }
 }
 
@@ -79,57 +76,79 @@ impl Standing {
         self.count.disputed > 0
     }
 
-    /// Returns whether some voter has said in an open comparison that its state is being replaced.
-    pub(crate) fn has_voter_aside(&self) -> bool {
-        self.count.open.iter().flat_map(|comparison| &comparison.reports).any(|report| report.is_aside)
-    }
-
     /// Notes that the state differs from a confirmed one. A differing hash adds nothing to an earlier departure.
     pub(crate) fn depart(&mut self, index: u64, is_in_replay: bool, cause: Cause) {
         if self.departure.is_none() || cause != Cause::Hash {
-            self.departure = Some(Departure { index, is_in_replay, is_inherited: self.is_inherited, cause });
+            let is_inherited = self.is_inherited;
+            self.departure = Some(Departure { index, is_in_replay, is_inherited, cause, may_rebuild: false });
         }
     }
 
-    /// Returns the oldest report of `node` that the count lacks. A replica that has departed sends none, unless it
-    /// `goes_on` with its state, in which case it abstains, or it stands aside.
-    pub(crate) fn due_report(&self, node: u64, goes_on: bool) -> Option<Report> {
-        let count = self.count_of_voter(node)?;
-        if count.chooser().is_some() {
+    /// Returns the report of `node`, if it has anything that the count lacks.
+    pub(crate) fn due_report(&self, node: u64) -> Option<Report> {
+        let matched = self.due_match(node);
+        if !self.count.voters.contains(&node) {
+            return matched.map(|matched| Report { node, matched, ..Report::default() });
+        }
+
+        // If it stood aside, it would leave the state to a peer whose memory may have failed too.
+        if self.departure.is_some_and(|departure| departure.may_rebuild) {
             return None;
         }
 
-        let report_for = |comparison: u64| match self.departure {
-            Some(departure) if departure.cause.is_binding() => {
-                Some(Report { node, comparison, hash: None, basis: count.confirmed.index, is_aside: true })
-            }
-            Some(_) if goes_on => self.report(node, comparison).map(|report| Report { hash: None, ..report }),
-            Some(_) => None,
-            // An objection goes first. Otherwise a verdict could fail a step that is part of a confirmed state.
-            None if count.verdicts.first_contested().is_some_and(|step| step.index <= comparison) => None,
-            None => self.report(node, comparison),
-        };
+        // A replica that has departed stands aside, so that the remaining voters can be a majority.
+        let is_aside = self.departure.is_some();
+        let failures = self.undecided.iter().take(MAX_STEPS).filter(|_| self.broken_at.is_none());
+        let failures: Vec<Failure> = failures.copied().collect();
 
-        count.open.iter().find_map(|comparison| {
-            report_for(comparison.index).filter(|report| !comparison.reports.contains(report))
+        let vote = self.count.verdicts.vote_of(node).cloned().unwrap_or_default();
+        let is_vote_counted =
+            vote.is_aside == is_aside && failures.iter().all(|it| vote.failures.contains(it));
+        let due_hash = self.due_hash(node);
+        if is_vote_counted && due_hash.is_none() && matched.is_none() {
+            return None;
+        }
+
+        let HashReport { comparison, hash, .. } = due_hash.unwrap_or_default();
+        let matched = matched.unwrap_or(0);
+        Some(Report { node, comparison, hash, basis: self.confirmed(), is_aside, failures, matched })
+    }
+
+    /// Returns the oldest hash of the voter `node` that the count lacks.
+    fn due_hash(&self, node: u64) -> Option<HashReport> {
+        if self.is_choosing() {
+            return None;
+        }
+
+        let contested = self.count.verdicts.first_contested();
+        self.count.open.iter().find_map(|open| {
+            let comparison = open.index;
+            let is_aside = self.departure.is_some();
+            let hash = match contested {
+                _ if is_aside => None,
+                // An objection goes first. Otherwise a verdict could fail a step that is part of a confirmed state.
+                Some(step) if step.index <= comparison => return None,
+                _ => self.hash_at(comparison)?,
+            };
+
+            let report = HashReport { node, comparison, hash, basis: self.confirmed(), is_aside };
+            (!open.reports.contains(&report)).then_some(report)
         })
     }
 
-    /// Returns this replica's report for an open comparison, if it has hashed its state there.
-    pub(crate) fn report(&self, node: u64, comparison: u64) -> Option<Report> {
-        // A confirmation lets the steps stand that have no verdict, so a report must wait for the verdicts before it.
+    /// Returns this replica's hash at an open comparison, if it may report one.
+    #[expect(clippy::option_option, reason = "a replica that abstains reports `None`")]
+    pub(crate) fn hash_at(&self, comparison: u64) -> Option<Option<StateHash>> {
+        // A confirmation lets the steps stand that have no verdict, so a hash must wait for the verdicts before it.
         let has_earlier_failure = self.first_undecided().is_some_and(|step| step.index <= comparison);
         if self.broken_at.is_some() || has_earlier_failure {
             return None;
         }
-
-        let own = *self.own.get(&comparison)?;
-        let hash = if self.is_arbitrary { None } else { own };
-        Some(Report { node, comparison, hash, basis: self.count.confirmed.index, is_aside: false })
+        self.own.get(&comparison).copied()
     }
 
     /// Returns a match of `node` that the cluster needs to know of: to promote it, or to ask it for a snapshot.
-    pub(crate) fn due_match(&self, node: u64) -> Option<Matched> {
+    fn due_match(&self, node: u64) -> Option<u64> {
         let count = &self.count;
         if self.departure.is_some() || self.matched == 0 {
             return None;
@@ -144,7 +163,7 @@ impl Standing {
         let announces_source = is_at_rest && is_source && !count.confirmed.members.contains(&node);
 
         let is_due = proves_learner || announces_source;
-        is_due.then_some(Matched { node, comparison: self.matched })
+        is_due.then_some(self.matched)
     }
 
     /// Returns whether `node` is a learner that needs a new comparison to prove its state.
@@ -178,7 +197,7 @@ impl Standing {
 /// Failed steps.
 impl Standing {
     pub(crate) fn set_undecided(&mut self, failures: &[Failure]) {
-        self.undecided = failures.iter().take(MAX_STEPS).copied().collect();
+        self.undecided = failures.iter().take(MAX_STEPS + 1).copied().collect();
     }
 
     pub(crate) fn first_undecided(&self) -> Option<Step> {
@@ -192,68 +211,33 @@ impl Standing {
         self.undecided.is_empty() && self.broken_at.is_none()
     }
 
-    pub(crate) fn voters(&self) -> Vec<u64> {
-        self.count.voters.clone()
-    }
-
-    /// Returns the voters that have not voted on `step`.
-    pub(crate) fn voters_without(&self, step: Step) -> Vec<u64> {
-        let count = &self.count;
-        let has_voted =
-            |vote: &Vote| vote.is_aside || vote.failures.iter().any(|failure| failure.step == step);
-        count
-            .voters
-            .iter()
-            .copied()
-            .filter(|node| !count.verdicts.vote_of(*node).is_some_and(has_voted))
-            .collect()
-    }
-
-    /// Returns the count, if `node` is a voter.
-    fn count_of_voter(&self, node: u64) -> Option<&Count> {
-        self.count.voters.contains(&node).then_some(&self.count)
-    }
-
-    /// Returns the vote of `node`, unless the count has it.
-    pub(crate) fn due_vote(&self, node: u64) -> Option<Vote> {
-        let verdicts = &self.count_of_voter(node)?.verdicts;
-        let counted = verdicts.vote_of(node);
-
-        // A replica that has departed stands aside, so that the remaining voters can be a majority.
-        if self.departure.is_some() && self.undecided.is_empty() {
-            let is_due = verdicts.first_contested().is_some() && counted.is_none_or(|vote| !vote.is_aside);
-            return is_due.then_some(Vote { node, failures: Vec::new(), is_aside: true });
-        }
-
-        let is_counted =
-            |failure| counted.is_some_and(|vote| !vote.is_aside && vote.failures.contains(failure));
-        let is_due = self.broken_at.is_none() && !self.undecided.iter().all(is_counted);
-        is_due.then(|| Vote { node, failures: self.undecided.clone(), is_aside: false })
-    }
-
     /// Returns the verdict that a step stands, if `node` has applied one that another voter has failed at.
     pub(crate) fn due_objection(&self, node: u64) -> Option<Verdict> {
-        let verdicts = &self.count_of_voter(node)?.verdicts;
+        let verdicts = &self.count.verdicts;
         let through = verdicts.first_contested()?;
 
-        let is_sound = self.departure.is_none() && self.broken_at.is_none();
-        let has_applied = is_sound && self.first_undecided().is_none_or(|own| own > through);
-        has_applied.then_some(Verdict { node, term: 0, after: verdicts.decided, through, failed: Vec::new() })
+        let has_applied = self.may_settle(node) && self.first_undecided().is_none_or(|own| own > through);
+        has_applied.then(|| Verdict { node, after: verdicts.decided, through, ..Verdict::default() })
     }
 
-    /// Returns the verdict that `node`, which leads in `term`, may give on its own failures without the `waived` voters.
-    pub(crate) fn due_failure(&self, node: u64, term: u64, waived: &[u64]) -> Option<Verdict> {
-        let Count { verdicts, voters, .. } = self.count_of_voter(node)?;
-        if self.broken_at.is_some() {
-            return None;
-        }
+    /// Returns the verdict that `node`, which leads in `term`, may give without the `waived` voters. It settles as many
+    /// steps as possible the way that they were here.
+    pub(super) fn verdict(&self, node: u64, term: u64, waived: &[u64]) -> Option<Verdict> {
+        let Count { verdicts, voters, changed, .. } = &self.count;
+        let may_fail = |own: &&Failure| verdicts.check_failure(own.step, voters, waived).is_ok();
+        let failures: Vec<&Failure> = self.undecided.iter().take(MAX_STEPS).take_while(may_fail).collect();
 
-        // A verdict decides every step up to its last, so it ends before the first failure that cannot be declared.
-        let own = self.undecided.iter().map(|failure| failure.step);
-        let failed: Vec<_> =
-            own.take_while(|step| verdicts.check_failure(*step, voters, waived).is_ok()).collect();
+        // It ends before the first failure that cannot be declared yet.
+        let next = self.undecided.get(failures.len());
+        let through = next.map_or(Step::end_of(*changed), |next| next.step.previous());
 
-        let through = *failed.last()?;
-        Some(Verdict { node, term, after: verdicts.decided, through, failed })
+        let failed = failures.iter().map(|failure| failure.step).collect();
+        let dropped = failures.iter().filter(|it| it.is_dropped).map(|failure| failure.step).collect();
+        let is_valid = self.may_settle(node) && through > self.count.settled();
+        is_valid.then_some(Verdict { node, term, after: verdicts.decided, through, failed, dropped })
+    }
+
+    fn may_settle(&self, node: u64) -> bool {
+        self.count.voters.contains(&node) && self.departure.is_none() && self.broken_at.is_none()
     }
 }

@@ -1,8 +1,12 @@
-//! [`Verdicts`]: the replicated part of deciding which steps have failed (decision 53). The tags are part of the log and
-//! snapshot formats.
+//! [`Verdicts`]: the replicated part of settling which steps have failed. The tags are part of the log and snapshot
+//! formats.
 
-/// The most steps in one vote.
-pub(super) const MAX_STEPS: usize = 256;
+use std::collections::BTreeMap;
+
+use super::builds::Shared;
+
+/// The most failures in one report or verdict.
+pub(crate) const MAX_STEPS: usize = 256;
 
 /// One command or timer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
@@ -14,6 +18,21 @@ pub(crate) struct Step {
     pub(crate) position: u32,
 }
 
+impl Step {
+    /// Returns a position that follows all steps of the entry at `index`.
+    pub(crate) const fn end_of(index: u64) -> Self {
+        Self { index, position: u32::MAX }
+    }
+
+    /// Returns the last position before this step.
+    pub(super) const fn previous(self) -> Self {
+        match self.position.checked_sub(1) {
+            Some(position) => Self { position, ..self },
+            None => Self::end_of(self.index.saturating_sub(1)),
+        }
+    }
+}
+
 /// A step that has had no effect on one replica.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(crate) struct Failure {
@@ -22,6 +41,9 @@ pub(crate) struct Failure {
     /// The build on which it has failed, or one of the constants.
     #[prost(fixed64, tag = "2")]
     pub(crate) build: u64,
+    /// It is a timer that the operator has skipped. Any other that fails is kept.
+    #[prost(bool, tag = "3")]
+    pub(crate) is_dropped: bool,
 }
 
 impl Failure {
@@ -43,7 +65,7 @@ pub(crate) struct Vote {
     pub(crate) is_aside: bool,
 }
 
-/// Decides the steps that follow `after`, up to and including `through`.
+/// Settles the steps that follow `after`, up to and including `through`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Verdict {
     /// The member that has these outcomes.
@@ -60,9 +82,21 @@ pub(crate) struct Verdict {
     /// All other steps stand.
     #[prost(message, repeated, tag = "5")]
     pub(crate) failed: Vec<Step>,
+    /// Those of them that are [dropped](Failure::is_dropped).
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) dropped: Vec<Step>,
 }
 
 impl Verdict {
+    /// Returns its failed steps, as a replay has them.
+    pub(crate) fn failures(&self) -> impl Iterator<Item = Failure> {
+        self.failed.iter().map(|&step| Failure {
+            step,
+            build: Failure::NO_BUILD,
+            is_dropped: self.dropped.contains(&step),
+        })
+    }
+
     /// Returns whether it is valid in an entry of `term`, if the previous one has ended at `decided`.
     pub(crate) fn follows(&self, decided: Step, term: u64) -> bool {
         // Each verdict names the one before it, so the first in the log wins.
@@ -73,23 +107,17 @@ impl Verdict {
     }
 }
 
-/// Says which build replies from here on.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub(crate) struct Replies {
-    #[prost(fixed64, tag = "1")]
-    pub(crate) build: u64,
-    /// The term of the leader that runs it. The entry has no effect in another.
+/// The outcomes on which a result depends. It may be shown once they have been settled like this.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct Unsettled {
+    #[prost(message, required, tag = "1")]
+    pub(crate) through: Step,
+    /// How many failures had been settled when the result was computed.
     #[prost(uint64, tag = "2")]
-    pub(crate) term: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-struct Replier {
-    #[prost(fixed64, tag = "1")]
-    build: u64,
-    /// The entry at which another build took over, if one has.
-    #[prost(uint64, optional, tag = "2")]
-    until: Option<u64>,
+    pub(crate) failed_before: u64,
+    /// The further steps that had failed on the replica that has computed it.
+    #[prost(message, repeated, tag = "3")]
+    pub(crate) failed: Vec<Step>,
 }
 
 /// What every replica computes from the votes and verdicts in the log.
@@ -104,9 +132,15 @@ pub(crate) struct Verdicts {
     /// At most one per voter.
     #[prost(message, repeated, tag = "3")]
     votes: Vec<Vote>,
-    /// The builds that may have replied since the last confirmation.
+    /// The builds that have been shared since the last confirmation, oldest first.
     #[prost(message, repeated, tag = "4")]
-    repliers: Vec<Replier>,
+    pub(super) shared: Vec<Shared>,
+    /// The last steps that have failed, up to [`MAX_STEPS`].
+    #[prost(message, repeated, tag = "5")]
+    recent: Vec<Step>,
+    /// What each member has announced, unless it has fallen silent since.
+    #[prost(btree_map = "uint64, fixed64", tag = "6")]
+    pub(crate) builds: BTreeMap<u64, u64>,
 }
 
 /// Why a leader cannot declare a step failed.
@@ -119,7 +153,7 @@ pub(crate) enum Obstacle {
 }
 
 impl Verdicts {
-    /// Returns the verdicts with which a restored or recovered cluster continues: without the votes and the repliers.
+    /// Returns the verdicts with which a restored or recovered cluster continues: without the votes and the builds.
     pub(crate) fn for_new_cluster(&self) -> Self {
         Self { decided: self.decided, failed: self.failed, ..Self::default() }
     }
@@ -128,14 +162,15 @@ impl Verdicts {
     pub(super) fn vote(&mut self, mut vote: Vote, confirmed: u64) {
         vote.failures.retain(|failure| failure.step > self.decided && failure.step.index > confirmed);
 
-        let Some(earlier) = self.votes.iter_mut().find(|earlier| earlier.node == vote.node) else {
-            self.votes.push(vote);
-            return;
-        };
-
-        vote.failures.retain(|failure| !earlier.failures.contains(failure));
-        earlier.failures.extend(vote.failures);
-        earlier.is_aside = vote.is_aside;
+        match self.votes.iter_mut().find(|earlier| earlier.node == vote.node) {
+            Some(earlier) => {
+                vote.failures.retain(|failure| !earlier.failures.contains(failure));
+                earlier.failures.extend(vote.failures);
+                earlier.is_aside = vote.is_aside;
+            }
+            None => self.votes.push(vote),
+        }
+        self.retain_failures(|_| true);
     }
 
     /// Applies a verdict from an entry of `term`. Returns whether it is valid.
@@ -146,53 +181,52 @@ impl Verdicts {
 
         self.decided = verdict.through;
         self.failed += verdict.failed.len() as u64;
+        self.recent.extend(&verdict.failed);
+        self.recent.drain(..self.recent.len().saturating_sub(MAX_STEPS));
         self.retain_failures(|step| step > verdict.through);
         true
+    }
+
+    /// Returns whether the steps of a result, which are all settled, are known to have had its outcomes.
+    pub(super) fn agree_with(&self, result: &Unsettled) -> bool {
+        let since = self.failed.checked_sub(result.failed_before).and_then(|since| since.try_into().ok());
+        let Some(start) = since.and_then(|since| self.recent.len().checked_sub(since)) else { return false };
+
+        self.recent[start..].iter().filter(|step| **step <= result.through).eq(&result.failed)
     }
 
     /// Forgets what a confirmation at `index` has settled.
     pub(super) fn confirm(&mut self, index: u64) {
         self.retain_failures(|step| step.index > index);
-        self.repliers.retain(|replier| replier.until.is_none_or(|until| until > index));
+        self.shared.retain(|shared| shared.until.is_none_or(|until| until > index));
     }
 
     pub(super) fn retain_voters(&mut self, voters: &[u64]) {
         self.votes.retain(|vote| voters.contains(&vote.node));
     }
 
-    /// Also drops the votes that stand aside, whose senders may have been repaired since.
     fn retain_failures(&mut self, is_kept: impl Fn(Step) -> bool) {
         for vote in &mut self.votes {
             vote.failures.retain(|failure| is_kept(failure.step));
         }
-        self.votes.retain(|vote| !vote.failures.is_empty());
+        self.votes.retain(|vote| vote.is_aside || !vote.failures.is_empty());
     }
 
-    /// Notes that `build` replies from `index` on, in place of any other.
-    pub(crate) fn set_replier(&mut self, build: u64, index: u64) {
-        self.repliers.retain(|replier| replier.build != build);
-        for replier in &mut self.repliers {
-            replier.until.get_or_insert(index);
-        }
-        self.repliers.push(Replier { build, until: None });
-    }
-
-    /// Returns whether a leader with `build` may reply.
-    pub(crate) fn is_replier(&self, build: u64) -> bool {
-        self.repliers.last().is_some_and(|replier| replier.build == build)
-    }
-
-    /// Returns whether a leader may have acknowledged the step, on another build than the one on which it has failed.
+    /// Returns whether another build than the one on which the step has failed may have shown it.
     pub(crate) fn may_be_acknowledged(&self, failure: &Failure) -> bool {
         let is_other = |build| failure.build != build && failure.build != Failure::EVERY_BUILD;
-        self.repliers_since(failure.step).any(is_other)
+        self.builds_since(failure.step).any(is_other)
     }
 
-    /// Returns the builds that may have replied to `step`.
-    fn repliers_since(&self, step: Step) -> impl Iterator<Item = u64> {
-        let since =
-            self.repliers.iter().filter(move |replier| replier.until.is_none_or(|until| until > step.index));
-        since.map(|replier| replier.build)
+    /// Returns the voters that have said that their state is being replaced.
+    pub(crate) fn aside(&self) -> impl Iterator<Item = u64> {
+        self.votes.iter().filter(|vote| vote.is_aside).map(|vote| vote.node)
+    }
+
+    /// Returns the voters that count, and have not reported a failure at `step`.
+    pub(super) fn missing(&self, step: Step, voters: &[u64]) -> Vec<u64> {
+        let has_voted = |vote: &Vote| vote.is_aside || vote.failures.iter().any(|it| it.step == step);
+        voters.iter().copied().filter(|node| !self.vote_of(*node).is_some_and(has_voted)).collect()
     }
 
     pub(super) fn vote_of(&self, node: u64) -> Option<&Vote> {
@@ -206,16 +240,11 @@ impl Verdicts {
 
     /// Checks that `step` may be declared failed without the votes of the `waived` voters.
     pub(crate) fn check_failure(&self, step: Step, voters: &[u64], waived: &[u64]) -> Result<(), Obstacle> {
-        let is_aside = |node: &u64| self.vote_of(*node).is_some_and(|vote| vote.is_aside);
-        let has_failed = |node: &u64| {
-            self.vote_of(*node).is_some_and(|vote| vote.failures.iter().any(|failure| failure.step == step))
-        };
-
-        let counted = voters.iter().copied().filter(|node| !is_aside(node));
-        let (failed, missing): (Vec<u64>, Vec<u64>) = counted.partition(has_failed);
+        let missing = self.missing(step, voters);
+        let counted = voters.len().saturating_sub(self.aside().count());
 
         // A majority is not enough: a success outranks a failure, and a missing voter may have applied the step.
-        let has_majority = failed.len() > missing.len();
+        let has_majority = missing.len() * 2 < counted;
         let are_missing_waived = missing.iter().all(|node| waived.contains(node));
         if !has_majority || !are_missing_waived {
             return Err(Obstacle::Missing(missing));
@@ -227,7 +256,7 @@ impl Verdicts {
             let mut of_step = failures.filter(|failure| failure.step == step);
             of_step.any(|failure| failure.build == build || failure.build == Failure::EVERY_BUILD)
         };
-        if self.repliers_since(step).all(fails_on) { Ok(()) } else { Err(Obstacle::OtherBuild) }
+        if self.builds_since(step).all(fails_on) { Ok(()) } else { Err(Obstacle::OtherBuild) }
     }
 }
 
@@ -241,7 +270,8 @@ mod tests {
     const FIXED: u64 = 8;
 
     fn vote(verdicts: &mut Verdicts, node: u64, build: u64) {
-        verdicts.vote(Vote { node, failures: vec![Failure { step: STEP, build }], is_aside: false }, 0);
+        let failures = vec![Failure { step: STEP, build, is_dropped: false }];
+        verdicts.vote(Vote { node, failures, is_aside: false }, 0);
     }
 
     #[test]
@@ -262,8 +292,8 @@ mod tests {
     fn a_step_must_fail_on_every_build_that_may_have_replied() {
         for (old_since, expected) in [(9, Ok(())), (11, Err(Obstacle::OtherBuild))] {
             let mut verdicts = Verdicts::default();
-            verdicts.set_replier(FIXED, 1);
-            verdicts.set_replier(OLD, old_since);
+            verdicts.share(Some(FIXED), 1);
+            verdicts.share(Some(OLD), old_since);
             vote(&mut verdicts, 1, OLD);
             vote(&mut verdicts, 2, Failure::NO_BUILD);
             assert_eq!(verdicts.check_failure(STEP, &VOTERS, &[3]), expected);
@@ -271,6 +301,29 @@ mod tests {
             vote(&mut verdicts, 2, Failure::EVERY_BUILD);
             assert_eq!(verdicts.check_failure(STEP, &VOTERS, &[3]), Ok(()));
         }
+    }
+
+    #[test]
+    fn any_build_may_fail_a_step_that_follows_the_shared_build() {
+        let mut verdicts = Verdicts::default();
+        verdicts.share(Some(OLD), 1);
+        verdicts.share(None, STEP.index - 1);
+        vote(&mut verdicts, 1, FIXED);
+        vote(&mut verdicts, 2, FIXED);
+        assert_eq!(verdicts.check_failure(STEP, &VOTERS, &[3]), Ok(()));
+    }
+
+    #[test]
+    fn a_result_holds_only_if_the_same_steps_have_failed() {
+        let later = Step { index: 11, position: 0 };
+        let mut verdicts = Verdicts::default();
+        verdicts.decide(&Verdict { through: later, failed: vec![STEP, later], ..Verdict::default() }, 0);
+
+        let agrees = |through, failed_before, failed: &[Step]| {
+            verdicts.agree_with(&Unsettled { through, failed_before, failed: failed.to_vec() })
+        };
+        assert!(agrees(STEP.previous(), 0, &[]) && agrees(STEP, 0, &[STEP]) && agrees(later, 1, &[later]));
+        assert!(!agrees(STEP, 0, &[]) && !agrees(later, 0, &[STEP]) && !agrees(later, 3, &[]));
     }
 
     #[test]

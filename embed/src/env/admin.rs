@@ -10,7 +10,7 @@ pub(crate) struct Request {
     /// The member that is meant. One name can lead to several.
     #[prost(uint64, tag = "13")]
     pub(crate) member: u64,
-    #[prost(oneof = "Action", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 14")]
+    #[prost(oneof = "Action", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 14, 15")]
     pub(crate) action: Option<Action>,
 }
 
@@ -44,6 +44,8 @@ pub(crate) enum Action {
     Skip(String),
     #[prost(message, tag = "14")]
     Resume(()),
+    #[prost(uint64, tag = "15")]
+    KeepStateForRollback(u64),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

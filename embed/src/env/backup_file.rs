@@ -10,8 +10,8 @@ use std::{
 };
 
 use quorate_core::{Frozen, Sink, SnapshotReader as _, StateError, StateMachine as _};
-use quorate_runtime_tokio::{self as runtime, AnyMachine, FreezeError, SnapshotSource};
-use quorate_storage_redb::{ArchiveHeader, ArchiveReader, ArchiveWriter, Identity};
+use quorate_runtime_tokio::{AnyMachine, SnapshotSource};
+use quorate_storage_redb::{ArchiveHeader, ArchiveReader, ArchiveWriter};
 use tokio::{runtime::Handle, task::spawn_blocking};
 
 use super::partial::{Partial, Unpublished, failed, refuse_existing};
@@ -29,11 +29,9 @@ pub(crate) enum Source {
     Own,
 }
 
-/// Saves the state of the cluster with the id `cluster` as `file`, which must not exist.
+/// Saves the state that `freeze` returns as `file`, which must not exist.
 pub(crate) async fn save(
-    raft: &runtime::Node<AnyMachine>,
-    cluster: u64,
-    source: Source,
+    freeze: impl Future<Output = Result<(ArchiveHeader, Box<dyn Frozen>)>>,
     file: PathBuf,
     is_simulated: bool,
     leave_room: impl FnOnce(&Path, Box<dyn Frozen>) -> Box<dyn Frozen>,
@@ -41,7 +39,7 @@ pub(crate) async fn save(
     let check = move || refuse_existing(&file).map(|()| file);
     let file = if is_simulated { check() } else { blocking(check).await }?;
 
-    let (header, state) = freeze(raft, cluster, source).await?;
+    let (header, state) = freeze.await?;
 
     let state = leave_room(&file, state);
     let write = move || {
@@ -49,27 +47,6 @@ pub(crate) async fn save(
         unpublished.publish_new(&file)
     };
     if is_simulated { write() } else { blocking(write).await }
-}
-
-/// Returns a state with every write that any node has acknowledged.
-pub(crate) async fn freeze(
-    raft: &runtime::Node<AnyMachine>,
-    cluster: u64,
-    source: Source,
-) -> Result<(ArchiveHeader, Box<dyn Frozen>)> {
-    let (snapshot, state) = raft.freeze().await.map_err(|error| match error {
-        FreezeError::Read(error) => error.into(),
-        FreezeError::Unsupported => Error::Refused(error.to_string()),
-    })?;
-
-    if source == Source::Confirmed {
-        let approved = raft.approve_backup(snapshot.last.index).await;
-        approved.map_err(|why| Error::Unavailable(format!("no backup was written: {why}")))?;
-    }
-
-    let identity = Identity { cluster: cluster.into(), node: raft.id() };
-    let header = ArchiveHeader { identity, group: raft.group(), snapshot };
-    Ok((header, state))
 }
 
 /// Writes a backup under a temporary name next to `file`, syncs it, and reads it back.

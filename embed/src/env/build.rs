@@ -1,4 +1,4 @@
-//! Tells one build of an application from another (decision 53).
+//! Tells one build of an application from another (decision 67).
 
 use std::{
     env::current_exe,

@@ -16,7 +16,7 @@ use quorate_storage_redb::{self as storage, ArchiveReader, Identity, RedbStore};
 use quorate_transport_quic::{Credentials, PeerAddress};
 use redb::StorageBackend;
 
-pub use super::space::Space;
+pub use super::{notes::KEEP_STATE, space::Space};
 use crate::members::PeerControl;
 pub use crate::members::control::Clock;
 
@@ -30,7 +30,7 @@ pub struct Environment {
     pub network: Option<Arc<dyn Network>>,
     /// The data directory.
     pub disk: Arc<dyn Disk>,
-    /// The source of tokens and cluster ids.
+    /// The source of tokens, cluster ids and keys.
     pub random: Arc<dyn Random>,
     /// The machine's clock.
     pub clock: Arc<dyn Clock>,
@@ -92,6 +92,12 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn has_snapshot(&self) -> bool {
         false
     }
+    /// Returns a small file that [`Disk::write_note`] has written, or no bytes if there is none.
+    fn read_note(&self, _name: &str) -> Vec<u8> {
+        Vec::new()
+    }
+    /// Overwrites the start of a small file without syncing it, or removes the file if there are no `bytes`.
+    fn write_note(&self, _name: &str, _bytes: &[u8]) {}
     /// Returns whether backups must be read on the caller's task, because a thread would make a run irreproducible.
     fn is_simulated(&self) -> bool {
         false
@@ -134,6 +140,6 @@ pub trait StateDir: Debug + Send + Sync + 'static {
 
 /// A source of random numbers.
 pub trait Random: Debug + Send + Sync + 'static {
-    /// Returns a number that no other call on any node is likely to return.
+    /// Returns a number that nobody can predict.
     fn next(&self) -> u64;
 }

@@ -11,7 +11,7 @@
 //! | `space` | The free space of a disk, and the reserve file |
 //! | `health`, `admin` | The handle for health checks, and the messages of operators |
 //! | `build`, `replay_note` | The identity of the executable, and the file that says where a replay has died |
-//! | `skip_file` | The step that an operator has asked to skip |
+//! | `skip_file`, `notes` | What an operator, or the previous run, has left for a start |
 
 pub(crate) mod admin;
 pub(crate) mod backup_file;
@@ -19,6 +19,7 @@ pub(crate) mod build;
 pub mod environment;
 mod health;
 mod machine;
+pub(crate) mod notes;
 pub(crate) mod partial;
 mod random;
 mod reload;

@@ -1,9 +1,6 @@
 //! The real [`Random`].
 
-use std::{
-    hash::{BuildHasher as _, RandomState},
-    time::SystemTime,
-};
+use ring::rand;
 
 use super::Random;
 
@@ -12,7 +9,9 @@ pub(crate) struct SystemRandom;
 
 impl Random for SystemRandom {
     fn next(&self) -> u64 {
-        // The standard library seeds `RandomState` from the operating system. These numbers are not secrets.
-        RandomState::new().hash_one(SystemTime::now())
+        // They become the key behind `Context::random`, so no weaker source may stand in.
+        let bytes =
+            rand::generate(&rand::SystemRandom::new()).expect("the operating system has random numbers");
+        u64::from_le_bytes(bytes.expose())
     }
 }

@@ -1,4 +1,4 @@
-//! [`ReplayNote`]: a file that tells at which steps the process has died or hung (decision 53).
+//! [`ReplayNote`]: a file that tells at which steps the process has died or hung (decision 67).
 //!
 //! It is text with one [`Place`] per line, padded to a fixed length. The first line is the step that is running in a
 //! replay, or blank. The others are the suspects. The file is never synced, because a replay would find them again.

@@ -61,6 +61,26 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Bytes, CodecError> {
     Ok(bytes.into())
 }
 
+/// Like [`encode`], but gives up after about `limit` bytes, however large the value is.
+pub(crate) fn encode_up_to<T: Serialize>(value: &T, limit: usize) -> Option<Bytes> {
+    struct Limited(usize);
+
+    impl Write for Limited {
+        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+            self.0 = self.0.checked_sub(bytes.len()).ok_or(ErrorKind::FileTooLarge)?;
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+
+    // This format checks the depth as it goes, which MessagePack does not.
+    write_as(TAGGED, value, Limited(limit)).ok()?;
+    encode(value).ok()
+}
+
 /// Decodes a command or reply of an [`App`](crate::App).
 ///
 /// # Errors

@@ -29,7 +29,7 @@ impl Fingerprint {
     }
 
     /// Treats every list as a set.
-    pub(super) fn ignoring_order<T: Serialize>(value: &T) -> Result<Self, Error> {
+    pub(crate) fn ignoring_order<T: Serialize>(value: &T) -> Result<Self, Error> {
         Self::with(Hasher { lists: Order::Any, ..Hasher::new() }, value)
     }
 
@@ -174,7 +174,7 @@ impl Visitor for Hasher {
 /// Returns the path of the innermost part of `a` that differs from `b`, such as `jobs[3].price`.
 ///
 /// Each step down takes a pass over both values, so that neither has to be copied.
-pub(super) fn difference<T: Serialize>(a: &T, b: &T) -> String {
+pub(crate) fn difference<T: Serialize>(a: &T, b: &T) -> String {
     let mut path = String::new();
     let mut in_a = vec![0];
     let mut in_b = vec![0];

@@ -15,6 +15,11 @@ pub(crate) fn of<T: Serialize>(value: &T) -> Option<u64> {
     without_variants(value, &[])
 }
 
+/// Like [`of`], but the order of lists does not count.
+pub(crate) fn unordered<T: Serialize>(value: &T) -> Option<u64> {
+    StateHash::of(|| of(value)).map(|hash| hash.contents)
+}
+
 /// Like [`of`], but a field that holds a variant counts as empty if `ignored` has its [`variant_in_field`].
 pub(super) fn without_variants<T: Serialize>(value: &T, ignored: &[u64]) -> Option<u64> {
     let splits = LISTS.get().is_some();
@@ -138,7 +143,7 @@ struct Digest {
 }
 
 /// Adds `word` to `state`, using the SplitMix64 finalizer.
-pub(super) const fn mix(state: u64, word: u64) -> u64 {
+pub(crate) const fn mix(state: u64, word: u64) -> u64 {
     scramble(state.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word)
 }
 

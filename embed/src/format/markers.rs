@@ -45,5 +45,8 @@ pub(crate) const NO_SPACE: u8 = 0xf3;
 /// Starts a command with an [idempotency key](super::keyed), and the replies that concern the key.
 pub(crate) const KEYED: u8 = 0xf2;
 
+/// Starts an [envelope](super::envelope) that has a key for random numbers.
+pub(crate) const KEYED_ENVELOPE: u8 = 0xf1;
+
 /// The first bytes of the snapshots and backups of a [`Node`](crate::Node).
 pub(crate) const SNAPSHOT_MAGIC: &[u8; 4] = b"QREP";

@@ -6,7 +6,7 @@
 //! | `codec`, `tagged` | Encode a serde value, and check that it decodes as itself |
 //! | `chunks` | Does that for a large value, with little memory |
 //! | `hash`, `fingerprint`, `walk` | Hash and compare serde values |
-//! | `names`, `trace` | Find the variants and fields that a type can decode |
+//! | `names`, `outline` | Find the outermost variants and fields of a type |
 //! | `values` | Tells whether decoding loses data |
 //! | `print` | Prints an encoded value without its type |
 //! | `row`, `weight` | Hash the value in a row of a table, and estimate its size |
@@ -26,11 +26,11 @@ pub(crate) mod keyed;
 pub(crate) mod markers;
 pub(crate) mod message;
 pub(crate) mod names;
+pub(crate) mod outline;
 pub(crate) mod print;
 pub(crate) mod row;
 pub(crate) mod stream;
 mod tagged;
-pub(crate) mod trace;
 pub(crate) mod values;
 mod walk;
 pub(crate) mod weight;

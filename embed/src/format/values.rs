@@ -1,35 +1,55 @@
 //! Tells whether a type drops part of an encoding, as one does whose field was renamed.
 //!
-//! Both checks look at the *leaves*: the values without parts, and the empty collections. They ignore names and order,
+//! The checks look at the *leaves*: the values without parts, and the empty collections. They ignore names and order,
 //! so an alias is no loss.
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use serde::{
-    Deserialize, Deserializer,
+    Deserialize, Deserializer, Serialize,
     de::{MapAccess, SeqAccess, Visitor},
 };
 
 use super::{codec, hash::mix_bytes};
 
-/// Returns whether `again`, the encoding of what `stored` decodes as, has fewer leaves that are not zero or empty.
-pub(crate) fn has_lost_values(stored: &[u8], again: &[u8]) -> bool {
-    let count = |bytes| leaves(bytes).iter().filter(|leaf| !leaf.is_empty).count();
-    count(again) < count(stored)
+/// Returns the path of a leaf of `stored` that `again`, the encoding of what it decodes as, lacks or has with another value.
+pub(crate) fn lost_value(stored: &[u8], again: &[u8]) -> Option<String> {
+    lost_leaves(stored, again).next().map(|leaf| leaf.path)
 }
 
-/// Returns the path of a leaf of `stored` that `again` lacks, or has with another value.
-pub(crate) fn lost_value(stored: &[u8], again: &[u8]) -> Option<String> {
+/// Like [`lost_value`], but a leaf that is zero or empty may go.
+pub(crate) fn lost_content(stored: &[u8], again: &[u8]) -> Option<String> {
+    lost_leaves(stored, again).find(|leaf| !leaf.is_empty).map(|leaf| leaf.path)
+}
+
+/// Like [`lost_value`], but only for a leaf whose place `again` still has.
+pub(crate) fn altered_value(stored: &[u8], again: &[u8]) -> Option<String> {
+    let places: BTreeSet<String> = leaves(again).into_iter().map(|leaf| leaf.path).collect();
+    lost_leaves(stored, again).map(|leaf| leaf.path).find(|path| places.contains(path))
+}
+
+/// Returns the path of a value that is lost if `stored` is decoded as `value`.
+pub(crate) fn lost_in<T: Serialize>(value: &T, stored: &[u8]) -> Option<String> {
+    if codec::encodes_as(value, stored) {
+        return None;
+    }
+    lost_content(stored, &codec::encode(value).ok()?)
+}
+
+fn lost_leaves(stored: &[u8], again: &[u8]) -> impl Iterator<Item = Leaf> + use<> {
     let Unmatched { leaves, mut spare } = match_in_place(stored, again);
 
-    for leaf in leaves {
-        match spare.get_mut(&leaf.hash) {
-            // The value has only moved.
-            Some(count) if *count > 0 => *count -= 1,
-            _ => return Some(leaf.path),
+    leaves.into_iter().filter(move |leaf| match spare.get_mut(&leaf.hash) {
+        // The value has only moved.
+        Some(count) if *count > 0 => {
+            *count -= 1;
+            false
         }
-    }
-    None
+        _ => true,
+    })
 }
 
 /// Like [`lost_value`], but a leaf that has moved to another field counts too.
@@ -208,8 +228,10 @@ mod tests {
     fn only_a_value_that_is_not_empty_can_be_lost() {
         let stored = encode(&[("amount", Some(5)), ("tip", Some(1)), ("note", None)]);
 
-        assert!(has_lost_values(&stored, &encode(&[("amount", Some(5)), ("gratuity", None)])));
-        assert!(!has_lost_values(&stored, &encode(&[("amount", Some(5)), ("gratuity", Some(1))])));
+        let lost = |again| lost_content(&stored, &encode(again));
+
+        assert_eq!(lost(&[("amount", Some(5)), ("gratuity", None), ("new", Some(9))]).unwrap(), "tip");
+        assert_eq!(lost(&[("amount", Some(5)), ("gratuity", Some(1))]), None);
     }
 
     #[test]

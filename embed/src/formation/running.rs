@@ -177,6 +177,10 @@ impl AnyMember {
         let _still_valid = self.presence.update(|state| state.recorded_hash = None).await;
     }
 
+    pub(crate) fn disk(&self) -> Arc<dyn crate::env::Disk> {
+        self.presence.environment.disk.clone()
+    }
+
     pub(crate) fn has_run_before(&self) -> bool {
         self.presence.has_run_before
     }

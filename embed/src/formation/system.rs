@@ -246,6 +246,16 @@ impl Directory {
 }
 
 impl Disk for Directory {
+    fn read_note(&self, name: &str) -> Vec<u8> {
+        fs::read(self.path.join(name)).unwrap_or_default()
+    }
+
+    fn write_note(&self, name: &str, bytes: &[u8]) {
+        if let Err(error) = crate::env::notes::write(&self.path, name, bytes) {
+            warn!(%error, "cannot write {}", self.path.join(name).display());
+        }
+    }
+
     fn describe(&self) -> String {
         self.path.display().to_string()
     }

@@ -25,13 +25,14 @@ impl<S: Service> Replay<S> {
     ///
     /// ```no_run
     /// # use std::collections::BTreeMap;
-    /// # use quorate::{history::{History, Moment}, tables::{Table, TableApp, Tx}};
+    /// # use quorate::{history::{History, Moment}, tables::{AnyTable, Table, TableApp, Tx}};
     /// # #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
     /// # struct Bank { accounts: BTreeMap<String, u64> }
     /// # impl quorate::App for Bank { type Command = (); type Reply = (); fn apply(&mut self, (): ()) {} }
     /// # struct TableBank;
     /// # impl TableApp for TableBank {
     /// #     type Command = (); type Reply = (); type Error = ();
+    /// #     const TABLES: &[&dyn AnyTable] = &[&Table::<String, u64>::new("accounts")];
     /// #     fn apply(_: &mut Tx, (): ()) -> Result<(), ()> { Ok(()) }
     /// # }
     /// # fn convert() -> quorate::Result<()> {

@@ -19,7 +19,8 @@ impl NodeShared {
                 Err(Error::Unavailable(why)) => Err(Error::Unknown(why)),
                 Err(error) => Err(error),
             },
-            Action::KeepState(id) => self.keep_state(NodeId(id)).await.map(nothing),
+            Action::KeepState(id) => self.keep_state(NodeId(id), false).await.map(nothing),
+            Action::KeepStateForRollback(id) => self.keep_state(NodeId(id), true).await.map(nothing),
             Action::ResetClock(()) => self.reset_clock().await.map(nothing),
             _ => Err(Error::Refused("unexpected request".into())),
         }

@@ -3,6 +3,7 @@
 use std::{
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -10,14 +11,14 @@ use quorate_core::{Index, NodeId, Term};
 use quorate_runtime_tokio::{self as runtime, StopReason};
 use tokio::{
     task::JoinSet,
-    time::{Instant, timeout, timeout_at},
+    time::{Instant, timeout_at},
 };
 
 use super::{
     backup::NodeHost,
-    confirmation::dispute,
     envelope_writer::EnvelopeWriter,
     guard::Guard,
+    other_builds::OtherBuilds,
     shared::{CheckPolicy, NodeShared},
     submit::{Limits, Submitter},
     tasks::{EARLY_TASKS, TASKS, Task},
@@ -25,19 +26,17 @@ use super::{
 };
 use crate::{
     cluster::{self, Running},
-    confirm::Step,
+    confirm::{Step, Unsettled},
     env::{
         BoxedFuture,
         backup_file::{self, Source},
         skip_file,
     },
     error::{Error, Result, Stopped},
+    format::names::Application,
     replica::DowncastReplica,
-    state::{Flag, Kind},
+    state::{Flag, Kind, recode::Recoder},
 };
-
-/// How long a read waits for the verdict on a failed step.
-const VERDICT_TICKS: u32 = 5;
 
 /// While a voter's disk is full, larger commands would use up the reserve, even if they are refused later.
 const MAX_BYTES_WITHOUT_SPACE: usize = 64 << 10;
@@ -47,6 +46,8 @@ pub(crate) struct Options {
     pub(crate) kind: Kind,
     /// The version of the application's release.
     pub(crate) release: u32,
+    pub(crate) application: Application,
+    pub(crate) recoder: Option<Recoder>,
     pub(crate) policy: CheckPolicy,
     pub(crate) limits: Limits,
     /// The hash of the state with which this node was started.
@@ -73,9 +74,12 @@ impl AnyNode {
         let monitor = guard.monitor.clone();
         let raft = member.raft().clone();
         let envelopes = EnvelopeWriter::new(member.survey(), monitor.clone(), options.kind);
+        let CheckPolicy { build, tick, .. } = options.policy;
+        let other_builds =
+            options.recoder.map(|recoder| OtherBuilds::new(raft.clone(), recoder, build, tick));
 
         let shared = Arc::new(NodeShared {
-            submitter: Submitter::new(raft.clone(), options.kind.is_typed(), options.limits, envelopes),
+            submitter: Submitter::new(raft.clone(), other_builds, options.limits, envelopes),
             raft,
             replica,
             operations: running.operations.clone(),
@@ -84,12 +88,15 @@ impl AnyNode {
             policy: options.policy,
             kind: options.kind,
             release: options.release,
-            cluster: member.client.cluster,
+            application: options.application.clone(),
+            disk: member.disk(),
             dir: member.dir(),
             trials: Trials::default(),
             guard,
             has_run_before: member.has_run_before(),
             has_started: Flag::default(),
+            has_announced: Flag::default(),
+            is_stopping: Flag::default(),
             offer: Mutex::default(),
             switching: tokio::sync::Mutex::default(),
             is_stalled: Flag::default(),
@@ -118,7 +125,8 @@ impl AnyNode {
                 node.running.member.forget_recorded_hash().await;
             }
 
-            node.shared.has_started.set(true);
+            // This wakes the tasks that wait for the flag.
+            node.shared.monitor.update_standing(|_| node.shared.has_started.set(true));
             node.spawn(TASKS);
             node.running.begin_backups();
             Ok(node)
@@ -213,23 +221,24 @@ impl AnyNode {
         Box::pin(async move {
             // A follower knows the panic's text only once it has run the step itself.
             let _behind = timeout_at(deadline, self.shared.raft.read_stale(|_| ())).await;
-            Error::Panicked { index: Index(step.index), why: self.shared.explain_failure(step) }
+            Error::Panicked { index: Index(step.index), why: self.shared.monitor.failures.explain(step) }
         })
     }
 
-    /// Waits until a read that has met an undecided failure may be repeated. The first call sets the `deadline`.
-    pub(super) fn wait_for_verdict(&self, deadline: &mut Option<Instant>) -> BoxedFuture<'_, Result<()>> {
-        let deadline =
-            *deadline.get_or_insert_with(|| Instant::now() + self.shared.policy.tick * VERDICT_TICKS);
+    /// Waits until a read that has met a doubt may be repeated. The first wait sets the `deadline`.
+    pub(super) fn outwait_doubt<'a>(
+        &'a self,
+        deadline: &'a mut Option<Instant>,
+    ) -> BoxedFuture<'a, Result<()>> {
+        Box::pin(self.shared.outwait_doubt(deadline))
+    }
 
-        Box::pin(async move {
-            match timeout_at(deadline, self.shared.monitor.until_decided()).await {
-                Ok(()) if Instant::now() < deadline => Ok(()),
-                _ => Err(Error::Unavailable(
-                    "a command has failed on this node, and awaits its verdict".into(),
-                )),
-            }
-        })
+    pub(super) fn release_read(
+        &self,
+        result: Unsettled,
+        mut deadline: Option<Instant>,
+    ) -> BoxedFuture<'_, Result<()>> {
+        Box::pin(async move { self.shared.release_read(&result, &mut deadline).await })
     }
 
     pub(super) fn resume(&self) -> BoxedFuture<'_, Result<()>> {
@@ -241,31 +250,14 @@ impl AnyNode {
     }
 
     pub(super) fn backup(&self, file: PathBuf, source: Source) -> BoxedFuture<'_, Result<()>> {
-        Box::pin(self.explained(async move {
-            let NodeShared { raft, cluster, monitor, dir, operations, .. } = &*self.shared;
-            let is_simulated = dir.is_none();
-            let mut deadline = None;
-
-            // A state cannot be copied while a failed step awaits its verdict.
-            loop {
-                self.wait_for_verdict(&mut deadline).await?;
-
-                let last_failure = monitor.failures.last_index();
-                let leave_room =
-                    |file: &Path, state| operations.space.leave_room(&file.with_file_name("."), state);
-                let saved =
-                    backup_file::save(raft, *cluster, source, file.clone(), is_simulated, leave_room).await;
-
-                // Retry only if another step has failed in the meantime.
-                if saved.is_ok() || monitor.failures.last_index() == last_failure {
-                    return saved;
-                }
-            }
-        }))
+        let NodeShared { dir, operations, .. } = &*self.shared;
+        let is_simulated = dir.is_none();
+        let leave_room = |file: &Path, state| operations.space.leave_room(&file.with_file_name("."), state);
+        Box::pin(self.explained(backup_file::save(operations.freeze(source), file, is_simulated, leave_room)))
     }
 
-    pub(super) fn keep_state(&self, member: NodeId) -> BoxedFuture<'_, Result<()>> {
-        Box::pin(self.explained(self.shared.keep_state(member)))
+    pub(super) fn keep_state(&self, member: NodeId, is_rollback: bool) -> BoxedFuture<'_, Result<()>> {
+        Box::pin(self.explained(self.shared.keep_state(member, is_rollback)))
     }
 
     pub(super) fn switch_version(&self) -> BoxedFuture<'_, Result<u32>> {
@@ -302,17 +294,21 @@ impl AnyNode {
         let shared = &self.shared;
         shared.tick_before_shutdown().await;
 
-        // Wait for open verdicts: the next release could not tell what this one does at an undecided step.
-        let _still_undecided = timeout(shared.policy.tick, shared.monitor.until_decided()).await;
+        shared.settle_before_shutdown().await;
 
-        if shared.policy.compares {
-            shared.confirm_before_shutdown().await;
-        }
-
-        // The next release may not reproduce this one's state, and a sole node has nobody to fetch it from.
-        if shared.policy.adopts && shared.stop_reason().is_none() {
+        // The next start may not reproduce this state, and a sole node has nobody to fetch it from.
+        let is_rolling_back = shared.monitor.standing().count.rollback.is_some();
+        if (is_rolling_back || shared.monitor.unreproducible() > 0) && shared.stop_reason().is_none() {
             shared.leave_the_past().await;
         }
+    }
+
+    pub(super) async fn explain_read(&self, error: runtime::ReadError) -> Error {
+        // A caller that retries at once must not keep its thread from the reads that fill the queue.
+        if matches!(error, runtime::ReadError::Overloaded { .. }) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        self.explain(error.into()).await
     }
 
     /// Replaces the runtime's reason for stopping with the cluster's, which may be a removal.
@@ -330,9 +326,7 @@ impl AnyNode {
 
 #[cold]
 fn too_much_unconfirmed() -> Error {
-    Error::Unavailable(format!(
-        "the command was not applied, because the log cannot be compacted until the state is confirmed. Either most \
-         voters are far behind, or {}",
-        dispute()
-    ))
+    let why = "the command was not applied, because the log cannot be compacted until the state is confirmed. Most \
+        voters are far behind";
+    Error::Unavailable(why.into())
 }

@@ -1,16 +1,17 @@
-//! Takes this node's part in confirming states: opens comparisons, reports its hashes, and waits for the result
-//! (decision 51).
+//! Takes this member's part in confirming states: it reports, and waits for the result (decision 67).
 
 use std::time::Duration;
 
 use quorate_core::Index;
 use tokio::time::{sleep, timeout};
-use tracing::{error, warn};
+use tracing::error;
 
-use super::shared::{NodeShared, POLL};
+use super::{
+    doubt::dispute,
+    shared::{NodeShared, POLL},
+};
 use crate::{
-    confirm::{Cause, Standing},
-    problem::{Problem, ProblemKind},
+    confirm::{Cause, STOPPING, Standing},
     replica::Control,
 };
 
@@ -23,17 +24,8 @@ const PAUSE_PER_HASH: u32 = 100;
 /// Replicas are compared at least once in this many ticks.
 pub(super) const TICKS_PER_COMPARISON: u32 = 10;
 
-pub(super) fn dispute() -> Problem {
-    Problem::new(
-        ProblemKind::Disputed,
-        "the members' states differ, and no majority agrees on one",
-        END_DISPUTE,
-    )
-}
-
-const END_DISPUTE: &str = "Start the missing members, \
-    roll back a new release, or restart a node whose memory may be corrupt. If that does not help, call `keep_state` \
-    or run `quorate cluster keep-state` for the member whose state to keep, or start that member once with `stop_on_divergence(false)`";
+/// A stopping node waits this many ticks for the peers that are fetching its state.
+const HANDOVER_TICKS: u32 = 5;
 
 /// Why a state was not confirmed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -153,7 +145,7 @@ impl NodeShared {
                 }
                 // Do not compare again: until this node runs the others' release, each comparison of a busy cluster
                 // makes it depart again.
-                Err(Unconfirmed::Departed) if self.policy.adopts || self.is_overruled_by_verdict() => {
+                Err(Unconfirmed::Departed) if self.is_expected_to_differ() => {
                     self.until_not_departed().await;
                     return;
                 }
@@ -163,31 +155,34 @@ impl NodeShared {
         }
     }
 
-    /// Like [`NodeShared::confirm_at_start`], for a node that goes on with its own state in any case.
-    pub(super) async fn assert_own_state(&self) {
-        match self.confirm_briefly().await {
-            // No state can get a majority, so this node chooses its own (decision 51).
-            Err(Unconfirmed::Disputed) if self.is_deadlocked() => {
-                if let Err(error) = self.keep_state_unless_departed(self.raft.id()).await {
-                    warn!(node = %self.raft.id(), %error, "this node's state was not given to the other members");
-                }
-            }
-            // If most voters abstain as this one does, its state can replace the confirmed one.
-            Err(Unconfirmed::Departed) => {
-                let _no_quorum = self.raft.propose(Control::Compare(())).await;
-                if timeout(self.report_patience(), self.until_not_departed()).await.is_ok() {
-                    self.leave_the_past().await;
-                }
-            }
-            Ok(()) | Err(_) => {}
+    /// Leaves nothing that only this build could decide, as far as the other members answer in time.
+    pub(super) async fn settle_before_shutdown(&self) {
+        self.is_stopping.set(true);
+        self.monitor.update_standing(|_| {});
+        if self.raft.leadership().borrow().leader.is_none() {
+            return;
         }
+
+        // From its announcement on, no step is shown before it is settled, so the next build may fail it.
+        let is_unshared = |standing: &Standing| {
+            let is_announced = standing.count.verdicts.builds.get(&self.raft.id().0) == Some(&STOPPING);
+            (is_announced || standing.count.verdicts.shared_build().is_none()).then_some(())
+        };
+        let _still_shared = timeout(self.policy.tick, self.monitor.until(is_unshared)).await;
+        self.confirm_before_shutdown().await;
+
+        // The peers that this build has overruled may have no other source.
+        let is_unneeded = |standing: &Standing| {
+            let has_peer_aside = standing.count.verdicts.aside().next().is_some();
+            (standing.departure.is_some() || !has_peer_aside).then_some(())
+        };
+        let _still_needed = timeout(self.policy.tick * HANDOVER_TICKS, self.monitor.until(is_unneeded)).await;
     }
 
     /// Confirms the state after the last commands, so that no other release can give them another result.
-    pub(super) async fn confirm_before_shutdown(&self) {
-        let has_leader = self.raft.leadership().borrow().leader.is_some();
+    async fn confirm_before_shutdown(&self) {
         let is_changed = self.monitor.changed_at() > self.monitor.standing().confirmed();
-        if has_leader && is_changed {
+        if is_changed {
             let _unconfirmed = timeout(self.report_patience() / REPORT_TICKS, self.confirm_briefly()).await;
         }
     }
@@ -196,94 +191,47 @@ impl NodeShared {
         self.monitor.until(|standing| standing.departure.is_none().then_some(())).await;
     }
 
-    fn is_overruled_by_verdict(&self) -> bool {
-        self.monitor.standing().departure.is_some_and(|it| matches!(it.cause, Cause::Verdict { .. }))
-    }
-
-    fn is_deadlocked(&self) -> bool {
-        self.monitor.standing().count.is_deadlocked()
-    }
-
-    async fn has_arbitrary_hash(&self) -> bool {
-        self.read_slowly(|replica| replica.has_arbitrary_hash()).await == Some(true)
+    fn is_expected_to_differ(&self) -> bool {
+        let standing = self.monitor.standing();
+        standing.is_rolling_back
+            || standing.departure.is_some_and(|it| matches!(it.cause, Cause::Verdict { .. }))
     }
 
     pub(super) fn check_interval(&self) -> Duration {
         self.policy.tick.max(self.monitor.hashed().took.saturating_mul(PAUSE_PER_HASH))
     }
 
-    // ---- tasks ----
+    // ---- the task ----
 
-    /// Proposes this node's reports.
+    /// Proposes whatever the cluster has yet to hear from this member. Never returns.
     pub(super) async fn report_forever(&self) {
-        let node = self.raft.id().0;
-        self.propose_whatever_is_due(|standing| {
-            // A node that keeps a differing state abstains (decision 51).
-            if let Some(report) = standing.due_report(node, !self.policy.stops) {
-                return Some(Control::Report(report));
-            }
-            if let Some(matched) = standing.due_match(node) {
-                return Some(Control::Matched(matched));
-            }
-            standing.needs_comparison(node).then_some(Control::Compare(()))
-        })
-        .await;
-    }
-
-    /// Proposes what `find_due` returns, until that changes. Never returns.
-    pub(super) async fn propose_whatever_is_due(&self, find_due: impl Fn(&Standing) -> Option<Control>) {
         loop {
-            let due = self.monitor.until(&find_due).await;
-            let _repeated_if_still_due = self.raft.propose(due.clone()).await;
+            let due = self.monitor.until(|standing| self.due_entry(standing)).await;
+
+            // A busy leader may refuse it, and every caller may be waiting for it.
+            if self.raft.propose(due.clone()).await.is_err() {
+                sleep(POLL).await;
+                continue;
+            }
 
             // The leader may have replied before this node applied the entry.
             let is_counted =
-                self.monitor.until(|standing| (find_due(standing).as_ref() != Some(&due)).then_some(()));
-            let _repeated = timeout(self.policy.tick, is_counted).await;
+                |standing: &Standing| (self.due_entry(standing).as_ref() != Some(&due)).then_some(());
+            let _repeated = timeout(self.policy.tick, self.monitor.until(is_counted)).await;
         }
     }
 
-    /// Opens a comparison whenever the state has changed, and otherwise checks that it has stayed the same.
-    pub(super) async fn compare_forever(&self) {
-        let mut waited = 0;
-        for round in (1..=TICKS_PER_COMPARISON).cycle() {
-            sleep(self.check_interval()).await;
-            let count = self.monitor.standing().count.clone();
-            let changed_at = self.monitor.changed_at();
+    fn due_entry(&self, standing: &Standing) -> Option<Control> {
+        let node = self.raft.id().0;
 
-            let is_at_rest = changed_at <= count.confirmed.index;
-            if is_at_rest && round == TICKS_PER_COMPARISON {
-                // The replica checks itself whenever it is hashed at rest.
-                let _repeated_later = self.raft.compare_state().await;
-            }
-
-            // Comparisons must not pile up while the members are behind.
-            waited = if count.open.is_empty() { TICKS_PER_COMPARISON } else { waited + 1 };
-            let has_waited_enough = waited >= TICKS_PER_COMPARISON;
-            let has_changed = changed_at > count.latest();
-            if has_changed && has_waited_enough && self.term_as_leader().is_some() {
-                waited = 0;
-                let _repeated_later = self.raft.propose(Control::Compare(())).await;
-            }
-        }
-    }
-
-    /// Finds out whether a dispute is merely caused by an arbitrary hash, and otherwise reports it.
-    pub(super) async fn watch_disputes(&self) {
-        loop {
-            self.monitor.until(|standing| standing.is_disputed().then_some(())).await;
-            let is_settled = || self.monitor.until(|standing| (!standing.is_disputed()).then_some(()));
-
-            // The next report usually ends it.
-            let mut wait = self.policy.tick / 4;
-            while timeout(wait, is_settled()).await.is_err() {
-                if self.has_arbitrary_hash().await {
-                    self.monitor.update_standing(|standing| standing.is_arbitrary = true);
-                } else {
-                    error!(node = %self.raft.id(), "no node is ready: {}", dispute());
-                }
-                wait = self.check_interval() * TICKS_PER_COMPARISON;
-            }
-        }
+        // A success outranks a failure, because it may have been shown.
+        let objection = || standing.due_objection(node).map(Control::Verdict);
+        let report = || standing.due_report(node).map(Control::Report);
+        let comparison = || standing.needs_comparison(node).then_some(Control::Compare(()));
+        self.due_announcement(standing)
+            .map(Control::Announce)
+            .or_else(objection)
+            .or_else(report)
+            .or_else(comparison)
     }
 }

@@ -19,10 +19,13 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use super::envelope_writer::{ConfirmedTime, EnvelopeWriter};
+use super::{
+    envelope_writer::{ConfirmedTime, EnvelopeWriter},
+    other_builds::OtherBuilds,
+};
 use crate::{
     error::{Error, Result, Stopped},
-    replica::ReplicaReply,
+    replica::{ReplicaReply, UnsettledReply},
     state::Monitor,
 };
 
@@ -55,15 +58,22 @@ pub(super) struct EntrySender {
     /// How long a call may take, for messages.
     timeout: Duration,
     pub(super) envelopes: EnvelopeWriter,
+    /// `None` for a hand-written state machine.
+    other_builds: Option<OtherBuilds>,
 }
 
 impl EntrySender {
-    pub(super) fn new(raft: runtime::Node<AnyMachine>, timeout: Duration, envelopes: EnvelopeWriter) -> Self {
+    pub(super) fn new(
+        raft: runtime::Node<AnyMachine>,
+        timeout: Duration,
+        envelopes: EnvelopeWriter,
+        other_builds: Option<OtherBuilds>,
+    ) -> Self {
         let proposer = Proposer { raft: raft.clone(), monitor: envelopes.monitor.clone() };
 
         // These sessions never expire by time, so they need no clock. Each call has its own deadline.
         let session = Client::new(proposer).clock(|| 0).timeout(Duration::MAX);
-        Self { raft, session, timeout, envelopes }
+        Self { raft, session, timeout, envelopes, other_builds }
     }
 
     /// Proposes the command that `join` makes of `calls`, and answers each call whose deadline passes first.
@@ -93,8 +103,13 @@ impl EntrySender {
             let mut wake_at = next_deadline(calls)?;
 
             if has_leader {
+                let Ok(checked) = timeout_at(wake_at, self.ask_other_builds(calls)).await else { continue };
+                next_deadline(calls)?;
+
                 // An entry needs a session and a confirmed time. Get whichever is missing, or else send it.
-                let error = if self.session.session().is_none() {
+                let error = if let Err(why) = checked {
+                    SessionError::NotApplied { waited: Duration::ZERO, last: why }
+                } else if self.session.session().is_none() {
                     match timeout_at(wake_at, Box::pin(self.session.register())).await {
                         Ok(Err(error)) => error,
                         Ok(Ok(_)) | Err(_) => continue,
@@ -130,6 +145,17 @@ impl EntrySender {
                 _ = timeout_at(wake_at, leader_changed) => {}
             }
         }
+    }
+
+    /// Without a shared build, removes the calls that another member would misread.
+    async fn ask_other_builds(&self, calls: &mut Vec<Call>) -> Result<(), String> {
+        let monitor = &self.envelopes.monitor;
+        let Some(others) = self.other_builds.as_ref().filter(|_| monitor.holds_results.get()) else {
+            return Ok(());
+        };
+
+        let count = monitor.standing().count.clone();
+        Box::pin(others.check(calls, &count)).await
     }
 
     /// Sends `command` until its outcome is known. Returns `None` if the deadlines of all calls pass first.
@@ -194,7 +220,33 @@ impl Proposer {
             decided.map_err(|_| ProposeError::Overloaded { what: what.into() })?;
         }
 
-        if self.monitor.is_held.get() { Err(held()) } else { Ok(()) }
+        if self.monitor.is_held.get() { Err(self.held()) } else { Ok(()) }
+    }
+
+    /// Returns a reply once it may be shown.
+    async fn release(&self, reply: AnyReply) -> Result<sessions::Reply, ProposeError> {
+        let withheld = || ProposeError::Unknown { why: "the leader cannot vouch for its reply yet".into() };
+        match reply.downcast() {
+            ReplicaReply::Session(reply) => Ok(reply),
+            ReplicaReply::Unsettled(UnsettledReply { reply, outcomes }) => {
+                let holds = Box::pin(super::doubt::until_settled(&self.raft, &self.monitor, &outcomes)).await;
+                if holds { Ok(reply) } else { Err(withheld()) }
+            }
+            ReplicaReply::Held => Err(self.held()),
+            ReplicaReply::Withheld => Err(withheld()),
+            reply @ ReplicaReply::Members(_) => {
+                Err(ProposeError::Reply { why: format!("unexpected {reply:?}") })
+            }
+        }
+    }
+
+    fn held(&self) -> ProposeError {
+        let what = if self.monitor.standing().is_disputed() {
+            super::doubt::dispute().to_string()
+        } else {
+            "the cluster is paused to switch its version or to choose a state".into()
+        };
+        ProposeError::Overloaded { what }
     }
 }
 
@@ -203,32 +255,15 @@ impl Propose for Proposer {
 
     async fn propose(&self, command: sessions::Command) -> Result<sessions::Reply, ProposeError> {
         self.check_not_held().await?;
-        session_reply(self.raft.propose(command).await?)
+        self.release(self.raft.propose(command).await?).await
     }
 
     async fn try_propose(&self, command: sessions::Command) -> Result<sessions::Reply, ProposeError> {
         self.check_not_held().await?;
-        session_reply(self.raft.try_propose(command).await?)
+        self.release(self.raft.try_propose(command).await?).await
     }
 
     fn failure(error: &ProposeError) -> Failure {
         <runtime::Node<Sessions<Opaque>> as Propose>::failure(error)
-    }
-}
-
-fn session_reply(reply: AnyReply) -> Result<sessions::Reply, ProposeError> {
-    match reply.downcast() {
-        ReplicaReply::Session(reply) => Ok(reply),
-        ReplicaReply::Held => Err(held()),
-        ReplicaReply::Withheld => {
-            Err(ProposeError::Unknown { why: "the leader cannot vouch for its reply yet".into() })
-        }
-        reply @ ReplicaReply::Members(_) => Err(ProposeError::Reply { why: format!("unexpected {reply:?}") }),
-    }
-}
-
-fn held() -> ProposeError {
-    ProposeError::Overloaded {
-        what: "the cluster is paused to switch its version or to choose a state".into(),
     }
 }

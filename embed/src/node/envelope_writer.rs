@@ -71,7 +71,11 @@ impl EnvelopeWriter {
     /// Adds an envelope. A `fence` of 0 admits every term.
     pub(super) fn enclose(&self, contents: &[u8], fence: Term, time: ConfirmedTime) -> Bytes {
         let wall = u64::try_from(time.wall.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
-        let envelope = Envelope { fence: fence.0, wall, seed: self.survey.random(), ..Envelope::default() };
+        let draw = || u128::from(self.survey.random());
+        let key = self.uses_context.then(|| (draw() << 64 | draw()).to_le_bytes());
+
+        let envelope =
+            Envelope { fence: fence.0, wall, seed: self.survey.random(), key, ..Envelope::default() };
         envelope.after_resets(time.resets).seal(contents)
     }
 

@@ -1,4 +1,4 @@
-//! [`Guard`]: lets only a confirmed state become a snapshot or a backup (decision 51).
+//! [`Guard`]: lets only a confirmed state become a snapshot or a backup (decision 67).
 
 use std::{
     sync::{
@@ -40,11 +40,6 @@ impl Guard {
         self.obsolete.fetch_max(index.0, Relaxed);
     }
 
-    /// A node that does not compare, or that keeps a differing state, stores its state without a confirmation.
-    const fn is_enabled(&self) -> bool {
-        self.policy.compares && self.policy.stops
-    }
-
     fn node(&self) -> Option<Arc<NodeShared>> {
         self.node.get().and_then(Weak::upgrade)
     }
@@ -52,17 +47,8 @@ impl Guard {
 
 impl SnapshotGuard for Guard {
     fn approve(&self, at: Index, is_for_peer: bool) -> BoxFuture<Result<(), String>> {
-        let needs_confirmation = self.is_enabled();
         let node = self.node();
-        let is_withdrawn = self.monitor.is_withdrawn.get();
-
         Box::pin(async move {
-            if !needs_confirmation && is_withdrawn {
-                return Err(Unconfirmed::Departed.to_string());
-            }
-            if !needs_confirmation {
-                return Ok(());
-            }
             let node = node.ok_or("the node is starting")?;
 
             // The chosen member writes its snapshot first. Only then does its report confirm that state.
@@ -76,9 +62,10 @@ impl SnapshotGuard for Guard {
             match node.confirm(at, node.check_interval() * TICKS_PER_COMPARISON).await {
                 // The peer may be the one that a quorum lacks.
                 Err(Unconfirmed::NoQuorum) if is_for_peer => Ok(()),
-                // The same holds if a voter commits but has no state. Tables have no earlier snapshot to send instead.
+                // Or the one that a confirmation lacks, because its state is being replaced. This node has matched
+                // every confirmation so far, and none is disputed.
                 Err(Unconfirmed::Unanswered)
-                    if is_for_peer && node.kind.is_on_disk() && node.monitor.standing().has_voter_aside() =>
+                    if is_for_peer && node.monitor.standing().count.verdicts.aside().next().is_some() =>
                 {
                     Ok(())
                 }
@@ -91,7 +78,7 @@ impl SnapshotGuard for Guard {
         if self.monitor.is_withdrawn.get() {
             return true;
         }
-        self.is_enabled() && self.monitor.standing().is_in_doubt()
+        self.monitor.standing().is_in_doubt()
     }
 
     fn obsolete_through(&self) -> Index {
@@ -101,10 +88,7 @@ impl SnapshotGuard for Guard {
 
     fn turn_length(&self, bytes: u64) -> Option<Duration> {
         let is_large = bytes >= self.policy.large_state_bytes.unwrap_or(LARGE_STATE_BYTES);
-
-        // A node that keeps a differing state must restart from that. One without a hash accepts any state.
-        let takes_turns = is_large && self.policy.stops;
-        takes_turns.then(|| large_state::turn_length(bytes))
+        is_large.then(|| large_state::turn_length(bytes))
     }
 
     fn time_until_turn(&self, length: Duration) -> Duration {

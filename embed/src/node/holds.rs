@@ -1,38 +1,25 @@
-//! Chooses one member's state, and makes sure that every hold ends (decision 51).
+//! Chooses one member's state, and ends this node's own holds (decision 67). The leader ends any other.
 
-use quorate_core::NodeId;
-use tokio::time::{Instant, sleep, timeout};
-use tracing::{info, warn};
+use quorate_core::{Index, NodeId};
+use tokio::time::{sleep, timeout};
+use tracing::{error, info, warn};
 
-use super::shared::NodeShared;
+use super::shared::{NodeShared, POLL};
 use crate::{
-    confirm::Hold,
-    error::{Error, Result},
+    confirm::{Hold, Report, STOPPING, Standing},
+    env::notes::KEEP_STATE,
+    error::{Error, Result, Stopped},
     members::MembershipError,
-    replica::{Control, EndHold, Keep},
+    replica::{Control, Migrate, SetHold},
 };
-
-/// The leader ends a hold after this many ticks, in case its member is stuck. A large state may need longer, so each
-/// time doubles the next limit.
-const FIRST_LIMIT_TICKS: u32 = 30;
 
 /// How often the chosen member proposes its report before it gives up.
 const REPORT_ATTEMPTS: u32 = 3;
 
 impl NodeShared {
-    /// Implements [`Node::keep_state`](crate::Node::keep_state).
-    pub(super) async fn keep_state(&self, member: NodeId) -> Result<()> {
-        self.keep(Keep { member: member.0, may_have_departed: true }).await
-    }
-
-    /// Like [`NodeShared::keep_state`], unless that would change a confirmed state.
-    pub(super) async fn keep_state_unless_departed(&self, member: NodeId) -> Result<()> {
-        self.keep(Keep { member: member.0, may_have_departed: false }).await
-    }
-
-    async fn keep(&self, keep: Keep) -> Result<()> {
-        let member = NodeId(keep.member);
-
+    /// Implements [`Node::keep_state`](crate::Node::keep_state), and with `is_rollback`
+    /// [`Node::keep_state_for_rollback`](crate::Node::keep_state_for_rollback).
+    pub(super) async fn keep_state(&self, member: NodeId, is_rollback: bool) -> Result<()> {
         self.raft.read(|_| ()).await?;
         let before = self.monitor.standing().count.clone();
         let is_member = before.voters.contains(&member.0) || before.learners.contains(&member.0);
@@ -40,8 +27,19 @@ impl NodeShared {
             return Err(MembershipError::NotFound.into());
         }
 
+        let build = before.verdicts.builds.get(&member.0).copied().filter(|build| *build != STOPPING);
+        if is_rollback && build.is_none() {
+            let why = format!("the build of node {member} is not known; check that it runs and is ready");
+            return Err(Error::Unavailable(why));
+        }
+        let rollback = build.filter(|_| is_rollback);
+
+        // A rollback preserves what clients have seen, which a member that has departed does not have.
+        let may_have_departed = !is_rollback;
+        let hold = SetHold { ends: 0, node: member.0, keeps_state: true, may_have_departed, rollback };
+
         let unknown = |error| Error::Unknown(format!("it is unknown whether the state was chosen: {error}"));
-        self.raft.propose(Control::Keep(keep)).await?;
+        self.raft.propose(Control::Hold(hold)).await?;
         self.raft.read(|_| ()).await.map_err(unknown)?;
 
         // The hold may have begun at any index after this one.
@@ -56,28 +54,59 @@ impl NodeShared {
         };
 
         if !is_chosen {
-            let why = format!("node {member} has not written a snapshot of its state; check that it runs");
+            let why = format!("node {member} has not written a snapshot of its state; check its status");
             return Err(Error::Unavailable(why));
         }
         Ok(())
     }
 
-    /// Does this node's part in each hold. Never returns.
-    pub(super) async fn tend_holds(&self) {
-        let mut limit = self.policy.tick * FIRST_LIMIT_TICKS;
+    /// Keeps the state of a start that the operator has accepted in advance, or whose replay another one might not repeat.
+    pub(super) async fn keep_replayed_state(&self) {
+        if !self.monitor.is_accepting.get() && self.monitor.unreproducible() == 0 {
+            return;
+        }
+
+        let node = self.raft.id();
         loop {
-            let hold = self.monitor.until(|standing| standing.hold().cloned()).await;
+            // A sole voter must write its snapshot before anything confirms its state.
+            let has_peers = self.monitor.standing().count.voters != [node.0];
+            if has_peers && let Some(index) = self.outvoted_at().await {
+                error!(%node, "this node's state is not kept, because a majority serves another. To replace that, stop them first");
+                self.disk.write_note(KEEP_STATE, &[]);
+                return self.stop_and_wait(Stopped::Diverged { node, index }).await;
+            }
+
+            let Err(error) = self.keep_state(node, false).await else { break };
+            warn!(%node, %error, "this node's state has yet to be kept");
+            sleep(self.policy.tick).await;
+        }
+        self.monitor.failures.set_build(self.policy.build);
+        self.monitor.is_accepting.set(false);
+        self.disk.write_note(KEEP_STATE, &[]);
+    }
+
+    /// Opens a comparison, and returns its index if a majority of the voters confirms another state than this node's.
+    async fn outvoted_at(&self) -> Option<Index> {
+        let before = self.monitor.standing().count.latest();
+        while self.raft.propose(Control::Compare(())).await.is_err() {
+            sleep(POLL).await;
+        }
+
+        let confirmed =
+            self.monitor.until(|standing| (standing.confirmed() > before).then(|| standing.clone()));
+        let Standing { count, matched, .. } = timeout(self.report_patience(), confirmed).await.ok()?;
+        let has_majority = count.confirmed.members.len() * 2 > count.voters.len();
+        (has_majority && matched != count.confirmed.index).then_some(Index(count.confirmed.index))
+    }
+
+    /// Ends each of this node's holds. Never returns.
+    pub(super) async fn tend_holds(&self) {
+        let node = self.raft.id().0;
+        loop {
+            let hold = self.monitor.until(|it| it.hold().filter(|hold| hold.node == node).cloned()).await;
             let tend = async {
-                if hold.node == self.raft.id().0 {
-                    self.finish_own(&hold).await;
-                } else {
-                    let deadline = Instant::now() + limit;
-                    self.until_abandoned(&hold, deadline).await;
-                    if Instant::now() >= deadline {
-                        limit = limit.saturating_mul(2);
-                    }
-                }
-                self.end_hold(&hold, 0).await;
+                self.finish_own(&hold).await;
+                self.end_hold(&hold, None).await;
             };
 
             tokio::select! {
@@ -117,39 +146,19 @@ impl NodeShared {
 
         info!(%node, "this node's state replaces any other");
         for _ in 0..REPORT_ATTEMPTS {
-            let Some(report) = self.monitor.standing().report(node.0, hold.index) else { return };
+            let Some(hash) = self.monitor.standing().hash_at(hold.index) else { return };
+            let report = Report { node: node.0, comparison: hold.index, hash, ..Report::default() };
             let _repeated = self.raft.propose(Control::Report(report)).await;
             sleep(self.policy.tick).await;
         }
     }
 
-    /// Returns once this node leads, and the member of the hold is silent or late.
-    async fn until_abandoned(&self, hold: &Hold, deadline: Instant) {
+    /// Ends the hold, with a switch if there is a `version`.
+    pub(super) async fn end_hold(&self, hold: &Hold, version: Option<u32>) {
+        let switch = |version| Control::Migrate(Migrate { version, hold: hold.index });
+        let end = version.map_or(Control::end_hold(hold.index), switch);
         loop {
-            let term = self.term_as_leader();
-            sleep(self.policy.tick).await;
-
-            // A new leader has heard from nobody yet.
-            let has_led_for_a_tick = term.is_some() && term == self.term_as_leader();
-            if !has_led_for_a_tick {
-                continue;
-            }
-
-            let Ok(status) = self.raft.status().await else { continue };
-            let is_late = Instant::now() >= deadline;
-            let is_silent = !status.answering.contains(&NodeId(hold.node));
-            if is_late || is_silent {
-                warn!(node = %self.raft.id(), "resuming commands, because node {} has not done so", hold.node);
-                return;
-            }
-        }
-    }
-
-    /// Ends the hold, with a switch to `version` unless that is 0.
-    pub(super) async fn end_hold(&self, hold: &Hold, version: u32) {
-        let end = EndHold { hold: hold.index, switch_to: version };
-        loop {
-            let _repeated = self.raft.propose(Control::EndHold(end)).await;
+            let _repeated = self.raft.propose(end.clone()).await;
             if timeout(self.policy.tick, self.until_ended(hold)).await.is_ok() {
                 return;
             }

@@ -35,6 +35,10 @@ impl NodeShared {
         time_until_turn(self.survey.wall_time(), length, rank, followers.len())
     }
 
+    fn abstains(&self) -> bool {
+        self.monitor.hashed().is_off
+    }
+
     /// Returns the other members whose snapshot this node may store without restoring it.
     pub(super) async fn snapshot_sources(&self) -> Vec<NodeId> {
         // A hand-written state machine has no version, so nothing shows that it can read another's snapshot.
@@ -45,7 +49,7 @@ impl NodeShared {
         let confirmed = self.monitor.standing().count.confirmed.clone();
 
         // If most voters abstain, nothing shows that they have the state that this node has hashed.
-        if self.policy.compares && confirmed.hash.is_none() {
+        if confirmed.hash.is_none() && !self.abstains() {
             return Vec::new();
         }
 

@@ -8,10 +8,10 @@
 //! | `shared` | What the handles and the tasks share |
 //! | `submit`, `entry_sender`, `envelope_writer` | Batch commands, and get each entry into the log exactly once |
 //! | `startup`, `versions` | Prepare to serve; propose the initial state and the switch to a new version |
-//! | `confirmation`, `guard` | Confirm the state in the log, and let only a confirmed one be stored |
+//! | `confirmation`, `leading`, `guard` | Confirm the state in the log, and let only a confirmed one be stored |
+//! | `doubt`, `other_builds` | Hold back what is not settled; refuse a command that a member would misread |
 //! | `large_state` | Lets followers take turns at snapshots, and the leader store one of theirs |
-//! | `repair`, `holds` | Replace a state that is not the confirmed one; choose one in a dispute |
-//! | `verdicts` | Vote on the steps that have failed, and have a half-changed state rebuilt |
+//! | `repair`, `holds` | Rebuild or replace a state that is not the confirmed one; choose one in a dispute |
 //! | `tasks`, `stalls` | List the supervised tasks; notice a state machine that is stuck |
 //! | `upkeep` | Checks the release against the tables, and scrubs them |
 //! | `trial` | Finds out whether a command frees space, while a disk is full |
@@ -26,6 +26,7 @@ mod any;
 pub(crate) mod backup;
 mod confirmation;
 mod delivery;
+mod doubt;
 mod entry_sender;
 mod envelope_writer;
 mod gauges;
@@ -33,8 +34,10 @@ mod guard;
 mod holds;
 mod large_state;
 mod leader;
+mod leading;
 mod membership;
 mod once;
+mod other_builds;
 mod process;
 mod repair;
 mod shared;
@@ -47,14 +50,13 @@ mod tasks;
 mod ticks;
 mod trial;
 mod upkeep;
-mod verdicts;
 mod versions;
 mod waiting;
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
-use quorate_core::{Index, NodeId, Term};
+use quorate_core::{NodeId, Term};
 use quorate_runtime_tokio as runtime;
 use quorate_runtime_tokio::Consistency;
 use quorate_transport_quic::Credentials;
@@ -184,14 +186,15 @@ impl<S: Replicate> Node<S> {
         self.shared().monitor.is_out_of_space.get() && !S::PrivateAdapter::frees_space(command)
     }
 
-    /// Returns the encoding of a command that every member can decode, and the version that it needs.
+    /// Returns the encoding of a command, and the version that it needs.
     fn encode(&self, command: S::Command) -> Result<(Bytes, u32)> {
         let shared = self.shared();
         let required_version = S::PrivateAdapter::required_version(&command);
 
         // A command of a later version has an error of its own.
-        if shared.monitor.has_unknown_variants.get() && required_version <= shared.monitor.version() {
-            shared.refuse_unknown_variant(&|variant| S::PrivateAdapter::has_variant(&command, variant))?;
+        if shared.monitor.has_unknown_commands.get() && required_version <= shared.monitor.version() {
+            shared
+                .refuse_unknown_to_rollback(&S::PrivateAdapter::variant_of(&command).unwrap_or_default())?;
         }
 
         let encoded = S::PrivateAdapter::encode(command)?;
@@ -249,8 +252,8 @@ impl<S: Replicate> Node<S> {
     /// ```
     ///
     /// # Errors
-    /// If the node has stopped, `read` panics, or the node lost its leader between acknowledging a command and applying
-    /// it, and finds none in time.
+    /// If the node has stopped, `read` panics, or the node's state is [in doubt](crate::App#determinism). Also if it lost
+    /// its leader between acknowledging a command and applying it, and finds none in time.
     pub async fn read_stale<R: Send + 'static>(
         &self,
         read: impl FnOnce(&S::State) -> R + Send + 'static,
@@ -361,13 +364,22 @@ impl<S: Replicate> Node<S> {
 
     /// Ends a [dispute](crate::App#determinism) by making the state of `member` the confirmed one. Commands wait while that
     /// member writes a snapshot. Every replica with another state then fetches it, **even if a majority has that other
-    /// state**. Works on any node.
+    /// state**. Works on any node. For a node that does not start, see [`keep_state`](crate::backup::keep_state).
     ///
     /// # Errors
     /// [`Error::Membership`] if there is no such member, and [`Error::Unavailable`] if it does not run or the cluster has
     /// no quorum.
     pub async fn keep_state(&self, member: NodeId) -> Result<()> {
-        self.any().keep_state(member).await
+        self.any().keep_state(member, false).await
+    }
+
+    /// Like [`Node::keep_state`], and begins to [roll back](crate::App#rolling-back) the build that `member` runs. Until no
+    /// member that answers runs it, a node that computes another state fetches the confirmed one instead of stopping.
+    ///
+    /// # Errors
+    /// As [`Node::keep_state`].
+    pub async fn keep_state_for_rollback(&self, member: NodeId) -> Result<()> {
+        self.any().keep_state(member, true).await
     }
 
     /// Switches the cluster to the [version](crate::App#upgrades) of this node's release, and returns the cluster's
@@ -520,7 +532,7 @@ impl<S: Replicate> Node<S> {
         }
     }
 
-    /// Calls `begin` with `input` on a replica that awaits no verdict.
+    /// Calls `begin` with `input` on a replica that is not in doubt, and returns the result once that is settled.
     async fn read_decided<I: Send + 'static, T: Send + 'static>(
         &self,
         consistency: Consistency,
@@ -529,18 +541,24 @@ impl<S: Replicate> Node<S> {
     ) -> Result<T> {
         let mut deadline = None;
         loop {
-            // While a failed step awaits its verdict, the state may be half changed. The input is then returned
-            // for the next attempt.
+            // After a failed step, the state may be half changed. The input is then returned for the next attempt.
             let attempt = move |replica: &Replica<_>| {
-                if replica.is_undecided() { Err(input) } else { Ok(begin(replica, input)) }
+                if replica.is_in_doubt() {
+                    Err(input)
+                } else {
+                    Ok((begin(replica, input), replica.unsettled()))
+                }
             };
             input = match self.raft().read_with(consistency, attempt).await {
-                Ok(Ok(begun)) => return Ok(begun),
+                Ok(Ok((begun, None))) => return Ok(begun),
+                Ok(Ok((begun, Some(unsettled)))) => {
+                    return self.any().release_read(unsettled, deadline).await.map(|()| begun);
+                }
                 Ok(Err(unused)) => unused,
-                Err(error) => return Err(self.any().explain(error.into()).await),
+                Err(error) => return Err(self.any().explain_read(error).await),
             };
 
-            self.any().wait_for_verdict(&mut deadline).await?;
+            self.any().outwait_doubt(&mut deadline).await?;
         }
     }
 
@@ -596,7 +614,7 @@ impl<S: Replicate> Node<S> {
         // Both happen in one call on the replica, so no command can come between them.
         let begin = |replica: &Replica<_>, (read, topic)| {
             let reading = Self::begin_read(replica, read);
-            let events = Events::of(&topic, Index(0));
+            let events = Events::of(&topic, replica.last_index());
             (reading, events)
         };
 

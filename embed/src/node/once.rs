@@ -9,8 +9,9 @@ use super::Node;
 use crate::{
     error::{Error, Result},
     format::{
-        hash,
+        codec, hash,
         keyed::{self, Header, NO_ROOM, REPLY_NOT_KEPT, REUSED},
+        values,
     },
     state::{MAX_REPLY_BYTES, Typed},
 };
@@ -111,7 +112,7 @@ impl<S: Typed> Node<S> {
     /// | --- | --- |
     /// | [`Error::KeyReused`] | The key belongs to another command |
     /// | [`Error::Unavailable`] | The key is new, and the cluster has as many as it may remember |
-    /// | [`Error::Reply`] | This is a repeat, and the reply had more than 4 KiB |
+    /// | [`Error::Reply`] | This is a repeat, and the reply had more than 4 KiB, or has a value that this release would lose |
     /// | [`Error::Refused`] | The key is empty or too long |
     pub async fn propose_once(&self, key: impl AsRef<[u8]>, command: S::Command) -> Result<S::Reply> {
         let shared = self.shared();
@@ -146,6 +147,15 @@ impl<S: Typed> Node<S> {
         };
 
         let reply = limits.keys.check_reply(reply)?;
-        self.decode(reply, deadline).await
+        let decoded = self.decode(reply.clone(), deadline).await?;
+
+        // The reply may be one that an earlier release has remembered.
+        match values::lost_in(&decoded, &reply) {
+            Some(path) => Err(Error::Reply(format!(
+                "this release would lose {}",
+                codec::subject(&codec::printable(path))
+            ))),
+            None => Ok(decoded),
+        }
     }
 }

@@ -1,15 +1,14 @@
-//! Repairs a replica that has departed from the confirmed state, or stops it (decision 51).
-
-use std::future::pending;
+//! Undoes a failed step in memory, and repairs or stops a replica that has departed from the confirmed state
+//! (decision 67).
 
 use quorate_core::{Index, NodeId};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{error, info, warn};
 
 use super::{confirmation::TICKS_PER_COMPARISON, shared::NodeShared};
 use crate::{
-    confirm::{Cause, Departure, Standing},
-    error::{ROLL_BACK, Stopped},
+    confirm::{Cause, Departure},
+    error::Stopped,
     problem::{Problem, ProblemKind},
     replica::Control,
 };
@@ -17,91 +16,128 @@ use crate::{
 /// A replica that departs again within this many ticks of a repair stops. Its release or its machine is at fault.
 const PROBATION_TICKS: u32 = 600;
 
-/// A node that adopts the confirmed state chooses a member's once it has got no confirmed snapshot for this many ticks.
-const TICKS_BEFORE_CHOICE: u32 = TICKS_PER_COMPARISON;
+/// After this many attempts to restore its own snapshot, a node stops.
+const REBUILD_ATTEMPTS: u32 = 3;
 
 /// The pause after a snapshot that has had no effect grows with the square of the attempts, up to about a minute.
 const MAX_ATTEMPTS_COUNTED: u32 = 25;
 
+/// What is wrong with the state.
+enum Fault {
+    Departed,
+    /// A step at this index has left it half changed.
+    Broken(Index),
+    /// The tables are damaged in pages that no command has needed. They serve until a peer's have arrived.
+    IdleDamage,
+}
+
 impl NodeShared {
-    /// Handles each departure. Never returns.
+    /// Handles each fault of the state. Never returns.
     pub(super) async fn repair_forever(&self) {
         let mut repaired_at: Option<Instant> = None;
+        let mut idle_attempts: u32 = 0;
+
+        // No state is fetched before this, unless it is for another reason than the last time.
+        let mut pause: Option<(bool, Instant)> = None;
         loop {
-            let Departure { index, cause, .. } = self.monitor.until(|standing| standing.departure).await;
-            let node = self.raft.id();
-
-            let keeps_own_state = !self.policy.stops && !cause.is_binding();
-            if keeps_own_state {
-                error!(%node, %index, "this node serves another state than its cluster has confirmed");
-                let has_ended = |standing: &Standing| {
-                    standing.departure.is_none_or(|departure| departure.cause.is_binding()).then_some(())
-                };
-                self.monitor.until(has_ended).await;
-                self.leave_the_past().await;
-                continue;
-            }
-
-            // A later entry may have chosen another state, or the leader may be sending a snapshot.
-            self.until_caught_up_or_stuck().await;
-            let Some(departure) = self.monitor.standing().departure else { continue };
-
-            let is_on_probation =
-                repaired_at.is_some_and(|at| at.elapsed() < self.policy.tick * PROBATION_TICKS);
-            if let Some(reason) = self.reason_to_stop(departure, is_on_probation) {
-                return self.stop_and_wait(reason).await;
-            }
-
-            let takes_snapshots = self.read_slowly(|replica| replica.takes_snapshots()).await;
-            if takes_snapshots == Some(false) {
-                return self.stop_and_wait(Stopped::Diverged { node, index: Index(index) }).await;
-            }
-
-            if departure.cause != Cause::Damage {
-                error!(%node, %index, "this node's state is not the confirmed one; it serves nothing until it has a peer's");
-            }
-
-            let began = Instant::now();
-            // Only the last branch ever completes. The others run for as long as the repair does.
-            tokio::select! {
-                biased;
-                () = self.avoid_leadership() => {}
-                () = self.end_disputes(), if self.policy.adopts => {}
-                () = self.announce_if_rolled_back() => {}
-                () = self.replace_state(departure) => {}
-            }
-
-            match departure.cause {
-                Cause::Hash => repaired_at = Some(Instant::now()),
-                Cause::Choice | Cause::Damage => {}
-                // A client may repeat the command, and each repair costs a peer a snapshot.
-                Cause::Failure(_) | Cause::Verdict { .. } => {
-                    sleep(began.elapsed().min(self.policy.tick * TICKS_PER_COMPARISON)).await;
+            let is_paused = |is_idle| {
+                pause.is_some_and(|(was_idle, until)| was_idle == is_idle && Instant::now() < until)
+            };
+            let found = self.monitor.until(|standing| match standing.broken_at {
+                _ if standing.departure.is_some() => (!is_paused(false)).then_some(Fault::Departed),
+                Some(index) => Some(Fault::Broken(Index(index))),
+                None => {
+                    let is_due =
+                        self.monitor.has_idle_damage.get() && self.has_started.get() && !is_paused(true);
+                    is_due.then_some(Fault::IdleDamage)
                 }
-            }
-        }
-    }
+            });
+            let fault = match pause {
+                Some((_, until)) => timeout_at(until, found).await.ok(),
+                None => Some(found.await),
+            };
 
-    /// Replaces tables whose damage no command has needed yet. They serve until a peer's have arrived. Never returns.
-    pub(super) async fn repair_idle_damage(&self) {
-        let monitor = &self.monitor;
-        loop {
-            monitor.until(|_| monitor.has_idle_damage.get().then_some(())).await;
+            match fault {
+                None => pause = None,
+                Some(Fault::Broken(index)) => self.rebuild(index).await,
+                Some(Fault::Departed) => {
+                    let began = Instant::now();
+                    let is_on_probation =
+                        repaired_at.is_some_and(|at| at.elapsed() < self.policy.tick * PROBATION_TICKS);
 
-            for attempt in (1_u32..).take_while(|_| monitor.has_idle_damage.get()) {
-                // Any other repair ends this damage too.
-                if !monitor.is_withdrawn.get() {
+                    match self.repair(is_on_probation).await {
+                        Some(Cause::Hash) => repaired_at = Some(Instant::now()),
+                        // A client may repeat the command, and each repair costs a peer a snapshot.
+                        Some(Cause::Failure(_) | Cause::Verdict { .. }) => {
+                            let took = began.elapsed().min(self.policy.tick * TICKS_PER_COMPARISON);
+                            pause = Some((false, Instant::now() + took));
+                        }
+                        Some(Cause::Choice | Cause::Damage) | None => {}
+                    }
+                }
+                Some(Fault::IdleDamage) => {
                     tokio::select! {
                         biased;
                         () = self.avoid_leadership() => {}
                         () = self.fetch_intact_state() => {}
                     }
-                }
 
-                // The peers may be damaged too, and each attempt moves the leadership.
-                sleep(self.policy.tick * attempt.min(MAX_ATTEMPTS_COUNTED).pow(2)).await;
+                    // The peers may be damaged too, and each attempt moves the leadership.
+                    idle_attempts = if self.monitor.has_idle_damage.get() { idle_attempts + 1 } else { 0 };
+                    let wait = self.policy.tick * idle_attempts.clamp(1, MAX_ATTEMPTS_COUNTED).pow(2);
+                    pause = Some((true, Instant::now() + wait));
+                }
             }
         }
+    }
+
+    /// Takes a state in memory back to the node's own snapshot, and applies the log again.
+    async fn rebuild(&self, index: Index) {
+        for attempt in 1.. {
+            let Err(error) = self.raft.rebuild_state(self.monitor.origin.get()).await else { return };
+            warn!(node = %self.raft.id(), %error, "cannot undo a failed step");
+            if attempt == REBUILD_ATTEMPTS {
+                let why = format!("{error}. Start the node again");
+                return self.stop_and_wait(Stopped::NotUndone { index, why }).await;
+            }
+
+            // The leader may have sent a snapshot meanwhile.
+            sleep(self.policy.tick).await;
+            if self.monitor.standing().broken_at != Some(index.0) || self.monitor.is_withdrawn.get() {
+                return;
+            }
+        }
+    }
+
+    /// Replaces the state of a replica that has departed, or stops the node. Returns the cause, unless that was expected.
+    async fn repair(&self, is_on_probation: bool) -> Option<Cause> {
+        // A later entry may have chosen another state, or the leader may be sending a snapshot.
+        self.until_caught_up_or_stuck().await;
+        let departure = self.monitor.standing().departure?;
+        let is_rolling_back = self.monitor.standing().is_rolling_back;
+        let node = self.raft.id();
+        let index = Index(departure.index);
+
+        // A step that has failed may have left no state to look at.
+        let part = if departure.cause == Cause::Hash { self.report_arbitrary_hash().await } else { None };
+        if let Some(reason) = self.reason_to_stop(departure, is_on_probation, part) {
+            return self.stop_and_wait(reason).await;
+        }
+        if self.read_slowly(|replica| replica.takes_snapshots()).await == Some(false) {
+            return self.stop_and_wait(Stopped::Diverged { node, index }).await;
+        }
+
+        if departure.cause != Cause::Damage {
+            error!(%node, %index, "this node's state is not the confirmed one; it serves nothing until it is repaired");
+        }
+
+        // Only the last branch ever completes.
+        tokio::select! {
+            biased;
+            () = self.avoid_leadership() => {}
+            () = self.replace_state(departure) => {}
+        }
+        Some(departure.cause).filter(|cause| !is_rolling_back || cause.is_outcome())
     }
 
     async fn fetch_intact_state(&self) {
@@ -127,49 +163,39 @@ impl NodeShared {
     }
 
     /// Returns why a repair would not help, or would only hide a faulty release.
-    fn reason_to_stop(&self, departure: Departure, is_on_probation: bool) -> Option<Stopped> {
+    fn reason_to_stop(
+        &self,
+        departure: Departure,
+        is_on_probation: bool,
+        part: Option<String>,
+    ) -> Option<Stopped> {
         let is_alone = self.monitor.standing().count.voters == [self.raft.id().0];
 
-        // A peer's snapshot would hide a changed `apply`, so a bad release would spread (decision 51).
+        // A peer's snapshot would hide a changed `apply`, so a bad release would spread.
         let is_release_wrong = !self.has_started.get() && !departure.is_inherited;
         let is_suspect = is_release_wrong || is_on_probation;
 
         // An overruled replica fetches a state however often that happens, unless it is starting and its failure
-        // contradicts a confirmed hash (decision 53).
+        // contradicts a confirmed hash.
         let is_cause_excused = match departure.cause {
             Cause::Hash => false,
             Cause::Failure(_) => !is_release_wrong,
             Cause::Choice | Cause::Verdict { .. } | Cause::Damage => true,
         };
-        let may_fetch = self.policy.adopts || is_cause_excused || !is_suspect;
+        let may_fetch = self.monitor.standing().is_rolling_back || is_cause_excused || !is_suspect;
         if may_fetch && !is_alone {
             return None;
         }
 
-        if let Cause::Failure(step) | Cause::Verdict { step, .. } = departure.cause
-            && !self.policy.adopts
-        {
-            let why = format!(
-                "{}, but the cluster has applied that step. Run the release that has, without `QUORATE_SKIP`. {ROLL_BACK}",
-                self.explain_failure(step)
-            );
-            return Some(Stopped::Incompatible { why });
+        if let Cause::Failure(step) | Cause::Verdict { step, .. } = departure.cause {
+            return Some(self.monitor.failures.applied_elsewhere(step));
         }
 
         let index = Index(departure.index);
-        if is_alone && self.policy.adopts {
-            let why = format!(
-                "it does not reproduce the state at index {index}, and has no peer to adopt it from. Start the \
-                 release that has computed that state once with `adopt_confirmed_state(true)` and shut it down, \
-                 which saves the state"
-            );
-            return Some(Stopped::Incompatible { why });
-        }
-
         let is_replaying_own_log = self.has_run_before && departure.is_in_replay;
         let is_own_past = is_alone || is_replaying_own_log;
         if !self.has_started.get() && is_own_past {
-            Some(Stopped::StateChanged { index: Some(index), part: None })
+            Some(Stopped::StateChanged { index: Some(index), part })
         } else {
             Some(Stopped::Diverged { node: self.raft.id(), index })
         }
@@ -200,24 +226,18 @@ impl NodeShared {
         }
     }
 
-    /// In a rollback, stops the newer release from proposing more commands that this one cannot decode. Never returns.
-    async fn announce_if_rolled_back(&self) {
-        let is_rollback = self.policy.adopts && self.release <= self.monitor.version();
-        if is_rollback {
-            self.announce().await;
-        }
-        pending::<()>().await;
-    }
-
     /// Returns once the state has been replaced, by a repair or by the leader's snapshot.
     async fn replace_state(&self, departure: Departure) {
         let node = self.raft.id();
-        let restores = self.monitor.standing().restores;
+        let mut restores = self.monitor.standing().restores;
         if !departure.cause.is_outcome() {
             self.set_state_aside(departure.index).await;
         }
+        if self.monitor.standing().departure.is_some_and(|departure| departure.may_rebuild) {
+            self.rebuild_from_own_log().await;
+            restores = self.monitor.standing().restores;
+        }
 
-        let mut waiting_since = Instant::now();
         for attempt in 1_u32.. {
             let current = self.monitor.standing().clone();
             let is_restored = current.restores != restores;
@@ -237,16 +257,22 @@ impl NodeShared {
             };
             warn!(%node, %error, "{}", self.repair_problem());
 
-            let may_choose = self.policy.adopts || departure.cause.is_outcome();
-            if may_choose && waiting_since.elapsed() >= self.policy.tick * TICKS_BEFORE_CHOICE {
-                self.choose_remaining_state().await;
-                waiting_since = Instant::now();
-            }
-
             let changed =
                 self.monitor.until(|standing| (standing.departure != current.departure).then_some(()));
             let _retries = timeout(self.policy.tick * attempt.min(TICKS_PER_COMPARISON), changed).await;
         }
+    }
+
+    /// Undoes a corruption of the memory without a peer. If the result departs too, the node stands aside.
+    async fn rebuild_from_own_log(&self) {
+        self.move_past_own_snapshot().await;
+        if let Err(error) = self.raft.rebuild_state(self.monitor.origin.get()).await {
+            warn!(node = %self.raft.id(), %error, "cannot apply the log again");
+        }
+
+        self.monitor.update_standing(|standing| {
+            standing.departure.iter_mut().for_each(|departure| departure.may_rebuild = false);
+        });
     }
 
     /// Appends an entry if the log ends at this node's snapshot. The store takes only a newer snapshot, and no peer
@@ -257,40 +283,6 @@ impl NodeShared {
         if ends_at_snapshot {
             let _repeated = self.raft.propose(Control::Compare(())).await;
             let _until_applied = self.raft.read(|_| ()).await;
-        }
-    }
-
-    /// Chooses a state in each dispute that lasts. Never returns.
-    ///
-    /// Halfway through a rollback, the two releases tie, and this node has no state to vote with.
-    async fn end_disputes(&self) {
-        loop {
-            self.monitor.until(|standing| standing.is_disputed().then_some(())).await;
-
-            let is_settled = self.monitor.until(|standing| (!standing.is_disputed()).then_some(()));
-            if timeout(self.policy.tick, is_settled).await.is_err() {
-                self.choose_remaining_state().await;
-            }
-        }
-    }
-
-    /// In a rollback, the members that can reproduce the confirmed state may no longer be a majority. Keeps the state of
-    /// one that has not departed from it.
-    async fn choose_remaining_state(&self) {
-        let count = self.monitor.standing().count.clone();
-        if count.hold.is_some() {
-            return;
-        }
-
-        let reports = count.open.iter().flat_map(|comparison| &comparison.reports);
-        let members = reports.filter(|report| report.hash.is_some()).map(|report| NodeId(report.node));
-
-        // Prefer the leader's state, so that the replies that it has given still hold.
-        let leader = self.raft.leadership().borrow().leader;
-        let Some(member) = members.max_by_key(|member| Some(*member) == leader) else { return };
-
-        if let Err(error) = self.keep_state_unless_departed(member).await {
-            warn!(node = %self.raft.id(), %error, "the state of node {member} could not be adopted");
         }
     }
 
@@ -328,12 +320,13 @@ impl NodeShared {
         Problem::new(ProblemKind::Diverged, what, advice)
     }
 
-    /// Takes a snapshot and drops the log, so that no start replays the entries at which this node has gone on with
-    /// another state than the confirmed one.
-    pub(super) async fn leave_the_past(&self) {
+    /// Takes a snapshot and drops the log, so that no start has to reproduce the entries so far. Returns whether it could.
+    pub(super) async fn leave_the_past(&self) -> bool {
         self.guard.drop_log_through(self.raft.progress().borrow().applied);
-        if let Err(error) = self.raft.snapshot().await {
+        let saved = self.raft.snapshot().await;
+        if let Err(error) = &saved {
             warn!(node = %self.raft.id(), %error, "cannot save this node's state, so its next start may fail");
         }
+        saved.is_ok()
     }
 }

@@ -15,7 +15,9 @@ use tracing::error;
 use super::{guard::Guard, submit::Submitter, trial::Trials, versions::Offer};
 use crate::{
     cluster::Operations,
+    env::Disk,
     error::Stopped,
+    format::names::Application,
     formation::Survey,
     problem::ProblemKind,
     replica::{AnyReplica, DowncastReplica},
@@ -37,7 +39,8 @@ pub(super) struct NodeShared {
     pub(super) kind: Kind,
     /// The version of the application's release.
     pub(super) release: u32,
-    pub(super) cluster: u64,
+    pub(super) application: Application,
+    pub(super) disk: Arc<dyn Disk>,
     /// The node's directory, unless it is simulated.
     pub(super) dir: Option<PathBuf>,
     pub(super) trials: Trials,
@@ -46,6 +49,8 @@ pub(super) struct NodeShared {
     pub(super) has_run_before: bool,
     /// Whether the start has returned.
     pub(super) has_started: Flag,
+    pub(super) has_announced: Flag,
+    pub(super) is_stopping: Flag,
     pub(super) offer: Mutex<Offer>,
     /// Held while this node switches the version.
     pub(super) switching: tokio::sync::Mutex<()>,
@@ -61,12 +66,6 @@ pub(crate) struct CheckPolicy {
     pub(crate) tick: Duration,
     /// Tells this build of the application from others.
     pub(crate) build: u64,
-    /// Whether replicas compare their hashes.
-    pub(crate) compares: bool,
-    /// Whether a node gives up a state that is not its cluster's.
-    pub(crate) stops: bool,
-    /// See [`Builder::adopt_confirmed_state`](crate::Builder::adopt_confirmed_state).
-    pub(crate) adopts: bool,
     /// See [`Builder::switch_manually`](crate::Builder::switch_manually).
     pub(crate) switches_manually: bool,
     /// Replaces [`LARGE_STATE_BYTES`](super::large_state::LARGE_STATE_BYTES) in a test.

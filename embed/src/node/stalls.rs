@@ -60,7 +60,7 @@ impl NodeShared {
     /// Keeps the status of a stall current. Never returns.
     async fn report_stall(&self, began: Instant) {
         loop {
-            // The operator may skip only a step that the node has named itself (decision 53).
+            // The operator may skip only a step that the node has named itself (decision 67).
             if let Some(place) = self.monitor.failures.running() {
                 self.monitor.failures.suspect(place);
             }

@@ -48,9 +48,8 @@ impl NodeShared {
             );
         }
 
-        if self.policy.compares {
-            self.check_state().await;
-        }
+        self.keep_replayed_state().await;
+        self.confirm_at_start().await;
         self.check_recent_steps().await;
         self.offer_and_switch().await;
     }
@@ -63,14 +62,6 @@ impl NodeShared {
                 Some(Err(why)) => return self.stop_and_wait(Stopped::Incompatible { why }).await,
                 None => sleep(POLL).await,
             }
-        }
-    }
-
-    async fn check_state(&self) {
-        if self.policy.stops {
-            self.confirm_at_start().await;
-        } else {
-            self.assert_own_state().await;
         }
     }
 }

@@ -20,6 +20,7 @@ use super::{
     entry_sender::{Call, EntrySender},
     envelope_writer::{ConfirmedTime, EnvelopeWriter},
     once::KeyLimits,
+    other_builds::OtherBuilds,
 };
 use crate::{
     env::BoxedFuture,
@@ -73,11 +74,13 @@ pub(super) struct Submitter {
 impl Submitter {
     pub(super) fn new(
         raft: runtime::Node<AnyMachine>,
-        takes_batches: bool,
+        other_builds: Option<OtherBuilds>,
         limits: Limits,
         envelopes: EnvelopeWriter,
     ) -> Self {
-        let sender = Arc::new(EntrySender::new(raft, limits.timeout, envelopes));
+        // A hand-written state machine has neither builds nor batches.
+        let takes_batches = other_builds.is_some();
+        let sender = Arc::new(EntrySender::new(raft, limits.timeout, envelopes, other_builds));
 
         // A batch with a key has an envelope, even if others do without.
         let batch_bytes = limits.entry_bytes.saturating_sub(envelope::BYTES);

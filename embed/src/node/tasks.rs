@@ -15,33 +15,25 @@ pub(super) const EARLY_TASKS: &[Task] = &[
         })
     }),
     ("watches the state machine", |node| Box::pin(node.watch_stalls())),
-    ("undoes failed steps", |node| Box::pin(node.rebuild_forever())),
-    ("repairs the state", |node| Box::pin(node.repair_forever())),
     ("catches up", |node| Box::pin(node.catch_up())),
-    ("reports hashes", |node| once_caught_up(node, node.report_forever())),
+    ("repairs the state", |node| Box::pin(node.repair_forever())),
+    ("watches doubts", |node| Box::pin(node.watch_doubts())),
+    ("reports to the cluster", |node| once_caught_up(node, node.report_forever())),
+    ("compares and settles", |node| once_caught_up(node, node.lead_forever())),
     ("tends holds", |node| once_caught_up(node, node.tend_holds())),
-    ("watches disputes", |node| once_caught_up(node, node.watch_disputes())),
-    ("votes on failed steps", |node| once_caught_up(node, node.vote_forever())),
-    ("gives verdicts", |node| once_caught_up(node, node.lead_verdicts())),
-    ("watches failed steps", |node| once_caught_up(node, node.watch_failures())),
-    ("notes overdue verdicts", |node| Box::pin(node.note_overdue_failures())),
     // A simulated node has no directory, and no metrics.
     ("sets gauges", |node| run_if(node.dir.is_some(), node.publish_gauges())),
 ];
 
 /// These run from the end of the start.
 pub(super) const TASKS: &[Task] = &[
-    ("compares states", |node| run_if(node.policy.compares, node.compare_forever())),
     ("switches versions", |node| Box::pin(node.follow_versions())),
-    ("names members that hold up a switch", |node| Box::pin(node.report_silent_blockers())),
     ("fires timers", |node| Box::pin(node.drive_timers())),
     ("confirms the time", |node| {
         let envelopes = node.submitter.envelopes();
         run_if(envelopes.uses_context, envelopes.keep_surveying(node.policy.tick))
     }),
-    ("forgets failed steps", |node| Box::pin(node.forget_the_past())),
     ("scrubs the tables", |node| Box::pin(node.keep_up_tables())),
-    ("repairs what the scrubbing finds", |node| Box::pin(node.repair_idle_damage())),
 ];
 
 impl NodeShared {

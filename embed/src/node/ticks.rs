@@ -5,7 +5,7 @@ use std::future::pending;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
-use super::shared::NodeShared;
+use super::shared::{NodeShared, POLL};
 
 impl NodeShared {
     /// Appends ticks while this node leads. Never returns.
@@ -32,9 +32,15 @@ impl NodeShared {
                         continue;
                     }
 
+                    let failed = || self.monitor.standing().count.verdicts.failed;
+                    let (began, failed_before) = (Instant::now(), failed());
+
                     let is_applied = self.tick().await;
                     if !is_applied {
                         sleep(self.policy.tick / 10).await;
+                    } else if failed() > failed_before {
+                        // The next timer may fail too, so the calls that have waited for this verdict go first.
+                        sleep(began.elapsed().max(POLL)).await;
                     }
                 }
             }

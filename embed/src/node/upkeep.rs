@@ -20,13 +20,11 @@ impl NodeShared {
 
     /// Stops the node if its release would not have computed its state, which must be the confirmed one.
     pub(super) async fn check_recent_steps(&self) {
-        if !self.policy.adopts {
-            self.check_release(Check::RecentSteps).await;
-        }
+        self.check_release(Check::RecentSteps).await;
     }
 
     async fn check_release(&self, check: Check) {
-        if !self.kind.is_on_disk() || !self.policy.stops {
+        if !self.kind.is_on_disk() {
             return;
         }
 

@@ -1,4 +1,4 @@
-//! Proposes the cluster's initial state, and the switch to each new version (decision 52).
+//! Proposes the cluster's initial state, and the switch to each new version (decision 67).
 
 use std::sync::PoisonError;
 
@@ -13,13 +13,12 @@ use super::{
 };
 use crate::{
     cluster::backup::Series,
-    confirm::{Hold, Standing},
+    confirm::{Hold, STOPPING, Standing},
     env::backup_file::Source,
     error::{Error, Result, Stopped},
-    format::names::Variant,
     formation::JOIN_TIMEOUT,
     problem::{Problem, ProblemKind},
-    replica::{Control, Due, InitialPiece},
+    replica::{Announcement, Control, Due, InitialPiece, Migrate, SetHold},
 };
 
 /// The size of a piece of the initial state, if commands may be that large.
@@ -115,8 +114,12 @@ impl NodeShared {
     pub(super) async fn follow_versions(&self) {
         let mut applied = None;
         let mut due_since = None;
-        loop {
+        let mut silent = Vec::new();
+        for round in (1..=SILENCE_TICKS).cycle() {
             sleep(self.policy.tick).await;
+            if round == SILENCE_TICKS {
+                silent = self.report_silent_blockers(&silent).await;
+            }
 
             let applied_now = Some(self.raft.progress().borrow().applied);
             let has_applied_more = applied != applied_now;
@@ -127,23 +130,16 @@ impl NodeShared {
         }
     }
 
-    /// While this node leads, reports the members that have long been silent and that the switch to its release waits for.
-    /// Never returns.
-    pub(super) async fn report_silent_blockers(&self) {
-        let mut earlier = Vec::new();
-        loop {
-            sleep(self.policy.tick * SILENCE_TICKS).await;
+    /// On the leader, returns the silent members that the switch to its release waits for. Reports those that were silent
+    /// `earlier` too.
+    async fn report_silent_blockers(&self, earlier: &[NodeId]) -> Vec<NodeId> {
+        let silent = self.silent_blockers().await.unwrap_or_default();
+        let lasting: Vec<_> =
+            silent.iter().filter(|node| earlier.contains(node)).map(NodeId::to_string).collect();
 
-            let silent = self.silent_blockers().await.unwrap_or_default();
-            let lasting: Vec<_> =
-                silent.iter().filter(|node| earlier.contains(*node)).map(NodeId::to_string).collect();
-            earlier = silent;
-
-            if lasting.is_empty() {
-                self.monitor.problems.clear("silent", ProblemKind::Migration);
-                continue;
-            }
-
+        if lasting.is_empty() {
+            self.monitor.problems.clear("silent", ProblemKind::Migration);
+        } else {
             let what = format!(
                 "the switch to version {} waits for the nodes [{}], which do not answer",
                 self.release,
@@ -152,6 +148,7 @@ impl NodeShared {
             let advice = "Start them with this release, add a node for each, or remove them";
             self.monitor.problems.set("silent", Problem::new(ProblemKind::Migration, what, advice));
         }
+        silent
     }
 
     async fn silent_blockers(&self) -> Option<Vec<NodeId>> {
@@ -182,21 +179,19 @@ impl NodeShared {
         Some(Instant::now())
     }
 
-    /// Refuses a command that `has` a variant at which some member would stop.
-    pub(super) fn refuse_unknown_variant(&self, has: &dyn Fn(&Variant) -> bool) -> Result<()> {
-        let unknown = self.monitor.unknown_variants();
-        let Some((node, variant)) = unknown.iter().find(|(_, variant)| has(variant)) else { return Ok(()) };
+    /// Refuses a command with these leading `variants`, if the release before a pending switch lacks the first. With a
+    /// manual switch, no member may be left to ask.
+    pub(super) fn refuse_unknown_to_rollback(&self, variants: &str) -> Result<()> {
+        let outermost = variants.split("::").next().unwrap_or_default();
+        if !self.monitor.is_unknown_to_rollback(outermost) {
+            return Ok(());
+        }
 
-        let why = match node {
-            Some(node) => format!(
-                "the release on node {node} cannot decode `{variant}`. Repeat it once every member has been upgraded"
-            ),
-            None => format!(
-                "a rollback could not decode `{variant}`. Repeat it after the switch to version {}",
-                self.release
-            ),
-        };
-        Err(Error::Refused(format!("the command was not proposed, because {why}")))
+        Err(Error::Refused(format!(
+            "the command was not proposed, because a rollback could not decode `{outermost}`. Repeat it after the \
+             switch to version {}",
+            self.release
+        )))
     }
 
     // ---- what is due ----
@@ -208,7 +203,7 @@ impl NodeShared {
 
         Ok(match due {
             Some(Due::Switch(_)) if waits_for_operator => None,
-            // A node offers a version only after a rehearsal (decision 52).
+            // A node offers a version only after a rehearsal.
             Some(Due::Migrate(version) | Due::Switch(version)) if version > self.offer().await => None,
             _ => due,
         })
@@ -241,7 +236,8 @@ impl NodeShared {
                 let _repeated = self.switch(version).await;
             }
             Due::Migrate(version) => {
-                if let Err(error) = self.submit_control(Control::Migrate(version)).await {
+                if let Err(error) = self.submit_control(Control::Migrate(Migrate { version, hold: 0 })).await
+                {
                     debug!(node = %self.raft.id(), %error, "the switch to version {version} will be retried");
                 }
             }
@@ -317,19 +313,46 @@ impl NodeShared {
         });
     }
 
-    /// Tells the cluster what this release offers and can decode.
+    /// Tells the cluster which build this node runs, and what that offers.
     pub(super) async fn announce(&self) {
-        let node = self.raft.id();
-        let is_manual = self.policy.switches_manually;
-        loop {
-            let offers = self.offer().await;
-            match self.read(move |replica| replica.due_announcement(node, offers, is_manual)).await {
-                Ok(None) => return,
-                Ok(Some(announcement)) => {
-                    let _repeated = self.raft.propose(Control::Announce(announcement)).await;
+        while self.kind.is_typed() {
+            self.offer().await;
+            let announcement = self.announcement();
+            let proposal = Control::Announce(announcement.clone());
+
+            match self.read(move |replica| replica.has_announcement(&announcement)).await {
+                Ok(true) => return self.has_announced.set(true),
+                Ok(false) => {
+                    let _repeated = self.raft.propose(proposal).await;
                 }
                 Err(_) => sleep(POLL).await,
             }
+        }
+    }
+
+    /// Returns this node's announcement, if the log has another build for it or none.
+    pub(super) fn due_announcement(&self, standing: &Standing) -> Option<Announcement> {
+        // A release must pass its checks first. In a rollback that may take long, and the newer release must not
+        // propose more commands that this one cannot decode.
+        let is_rollback = standing.is_rolling_back && self.release <= self.monitor.version();
+        let may_announce = self.kind.is_typed() && (self.has_announced.get() || is_rollback);
+
+        let announced = standing.count.verdicts.builds.get(&self.raft.id().0);
+        (may_announce && announced != Some(&self.announced_build())).then(|| self.announcement())
+    }
+
+    fn announced_build(&self) -> u64 {
+        if self.is_stopping.get() { STOPPING } else { self.policy.build }
+    }
+
+    fn announcement(&self) -> Announcement {
+        Announcement {
+            node: self.raft.id().0,
+            offers: self.current_offer().version.unwrap_or(self.release.min(self.monitor.version())),
+            is_manual: self.policy.switches_manually,
+            application: self.application.clone(),
+            build: self.announced_build(),
+            is_silent: false,
         }
     }
 
@@ -373,9 +396,9 @@ impl NodeShared {
         // The switch compacts the log, and the uploader has no copy of the entries from before this start.
         self.operations.flush_archive().await;
 
-        // Hold the cluster, so that the rehearsal runs on the very state that the switch will change (decision 52).
+        // Hold the cluster, so that the rehearsal runs on the very state that the switch will change.
         let node = self.raft.id().0;
-        self.submit_control(Control::Hold(node)).await?;
+        self.submit_control(Control::Hold(SetHold { node, ..SetHold::default() })).await?;
         let hold = self.monitor.standing().hold().cloned().ok_or_else(busy)?;
         let is_own_hold = hold.node == node && !hold.keeps_state;
         if !is_own_hold {
@@ -384,7 +407,7 @@ impl NodeShared {
         }
 
         let rehearsed = self.rehearse_held(&hold, version).await;
-        let switch_to = if rehearsed.is_ok() { version } else { 0 };
+        let switch_to = rehearsed.is_ok().then_some(version);
 
         // Writing it now would pause the cluster for that long.
         let held = match backups.filter(|_| rehearsed.is_ok()) {

@@ -60,8 +60,11 @@ impl Problems {
 
         let what = format!("the state cannot be {done}: {}", printable(error));
         let advice = "Correct that value with a command, or its type with a new release";
-        let problem = Problem::new(ProblemKind::Application, what, advice);
+        self.log_and_set(source, Problem::new(ProblemKind::Application, what, advice));
+    }
 
+    /// Like [`Problems::set`], and logs the problem unless `source` has one already.
+    pub(crate) fn log_and_set(&self, source: &'static str, problem: Problem) {
         let is_known = self.lock().contains_key(&Key { kind: problem.kind, source });
         if !is_known {
             error!("{problem}");

@@ -5,7 +5,7 @@ use quorate_core::{LogId, PendingCheckpoint, StateError, StateMachine};
 
 use super::Replica;
 use crate::{
-    confirm::{Cause, Report},
+    confirm::{Cause, HashReport, Outcomes},
     format::message,
 };
 
@@ -18,10 +18,12 @@ const MAX_POSTPONED: u8 = 4;
 struct History {
     /// This replica's hashes at the open comparisons. Only `comparison` and `hash` are used.
     #[prost(message, repeated, tag = "3")]
-    own: Vec<Report>,
+    own: Vec<HashReport>,
     /// Where this replica has departed from the confirmed state, if it has.
     #[prost(uint64, optional, tag = "4")]
     departed_at: Option<u64>,
+    #[prost(message, required, tag = "5")]
+    outcomes: Outcomes,
 }
 
 impl<M: StateMachine> Replica<M> {
@@ -57,9 +59,10 @@ impl<M: StateMachine> Replica<M> {
         }
 
         let own = self.monitor.standing().own.clone().into_iter();
-        let own = own.map(|(comparison, hash)| Report { comparison, hash, ..Report::default() }).collect();
+        let own =
+            own.map(|(comparison, hash)| HashReport { comparison, hash, ..HashReport::default() }).collect();
         let departed_at = self.monitor.standing().departure.map(|departure| departure.index);
-        let history = History { own, departed_at };
+        let history = History { own, departed_at, outcomes: self.outcomes.clone() };
 
         let mut data = Vec::new();
         self.head().write(&mut data)?;
@@ -85,6 +88,7 @@ impl<M: StateMachine> Replica<M> {
         self.read_head(&mut data)?;
         let history: History = message::read(&mut data, "its history")?;
 
+        self.outcomes = history.outcomes;
         let mut standing = self.monitor.standing();
         standing.own = history.own.iter().map(|own| (own.comparison, own.hash)).collect();
         standing.is_inherited = true;

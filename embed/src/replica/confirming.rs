@@ -1,15 +1,16 @@
-//! Hashes the state at each comparison, and checks it against what the members confirm (decision 51).
+//! Hashes the state at each comparison, and checks it against what the members confirm (decision 67).
 
-use std::{mem, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use quorate_core::{Index, LogId, Run, StateMachine};
 use tokio::time::Instant;
-use tracing::{info, warn};
+use tracing::info;
 
-use super::{Control, Keep, Replica, control::Recorded};
+use super::{Control, Replica, SetHold, control::Recorded};
 use crate::{
-    confirm::{Cause, Count, Hold, Report},
-    format::{hash::StateHash, markers::CONTROL},
+    confirm::{Cause, Count, Hold, Outcomes, Report},
+    env::Disk,
+    format::{envelope::Envelope, hash::StateHash, markers::CONTROL},
     members::RaftMembers,
     problem::catch,
 };
@@ -17,31 +18,34 @@ use crate::{
 /// A hash that takes this long delays commands noticeably.
 const SLOW_HASH: Duration = Duration::from_millis(5);
 
-/// What a node has chosen to do about differing states.
-#[derive(Clone, Copy, Debug)]
+/// Stands for a hash that has failed. It matches no state that has one.
+const FAILED_HASH: StateHash = StateHash::whole(u64::MAX);
+
+/// What a replica must know about its node.
+#[derive(Clone, Debug)]
 pub(crate) struct Checks {
-    /// Whether it hashes its state at comparisons. Otherwise it abstains.
+    /// `None` if it belongs to no member.
+    pub(crate) node: Option<u64>,
+    /// Takes the record of a sole voter.
+    pub(crate) disk: Option<Arc<dyn Disk>>,
+    /// Whether it hashes its state at comparisons. Only a [replay](crate::history) may not.
     pub(crate) compares: bool,
-    /// Whether it gives up a state that is not the confirmed one.
-    pub(crate) enforces: bool,
-    /// See [`Builder::adopt_confirmed_state`](crate::Builder::adopt_confirmed_state).
-    pub(crate) adopts: bool,
     /// Commands are refused once their entries have this size since the oldest open comparison.
     pub(crate) max_unconfirmed: u64,
-    /// See [`Builder::stop_on_panic`](crate::Builder::stop_on_panic).
-    pub(crate) stops_at_panic: bool,
     /// See [`Failure::build`](crate::confirm::Failure::build).
     pub(crate) build: u64,
+    /// See [`Hooks::stops_at_failure`](crate::builder::Hooks::stops_at_failure).
+    pub(crate) stops_at_failure: bool,
 }
 
 impl Checks {
     pub(super) const DEFAULT: Self = Self {
+        node: None,
+        disk: None,
         compares: true,
-        enforces: true,
-        adopts: false,
         max_unconfirmed: u64::MAX,
-        stops_at_panic: true,
         build: 0,
+        stops_at_failure: false,
     };
 }
 
@@ -93,11 +97,18 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    pub(super) fn keep(&mut self, entry: LogId, Keep { member, may_have_departed }: Keep) {
-        if self.members.members.iter().any(|known| known.id == member) {
-            info!(index = %entry.index, "the state of node {member} is about to replace any other");
+    pub(super) fn set_hold(&mut self, entry: LogId, envelope: Option<Envelope>, set: SetHold) {
+        let SetHold { ends, node, keeps_state, may_have_departed, rollback } = set;
+        if ends > 0 {
+            if self.current_hold().is_some_and(|hold| hold.index == ends) {
+                self.count.release();
+            }
+        } else if !keeps_state {
+            self.hold_for_switch(entry, envelope, node);
+        } else if self.members.members.iter().any(|known| known.id == node) {
+            info!(index = %entry.index, "the state of node {node} is about to replace any other");
             let index = entry.index.0;
-            self.hold(Hold { index, node: member, keeps_state: true, may_have_departed, ..Hold::default() });
+            self.hold(Hold { index, node, keeps_state, may_have_departed, rollback, ..Hold::default() });
         }
     }
 
@@ -148,6 +159,8 @@ impl<M: StateMachine> Replica<M> {
             return;
         }
 
+        self.outcomes.begin(index.0);
+
         // A later confirmation is going to be checked instead.
         let is_superseded = index.0 < self.known_confirmation;
         // A hand-written state machine has no versions, so its past may have had another hash.
@@ -179,8 +192,7 @@ impl<M: StateMachine> Replica<M> {
         self.compare_at = index;
     }
 
-    /// The runtime's scheduled hashes only repeat the comparisons in the log, so they must be cheap.
-    pub(super) fn skips_scheduled_hashes(&self) -> bool {
+    pub(super) fn is_hash_slow(&self) -> bool {
         self.monitor.hashed().took >= SLOW_HASH
     }
 
@@ -206,14 +218,11 @@ impl<M: StateMachine> Replica<M> {
         let began = Instant::now();
         let hash = catch(|| StateHash::try_of(|| self.machine().state_hash()));
         self.monitor.hashed().took = began.elapsed();
+        self.monitor.hashed().is_off = matches!(hash, Ok(Ok(None)));
 
         let hash = hash.unwrap_or_else(|panic| Err(format!("it {panic}")));
-        self.monitor.problems.judge_serialization(
-            "hash",
-            "hashed, so it is not compared",
-            hash.as_ref().err(),
-        );
-        hash.ok().flatten()
+        self.monitor.problems.judge_serialization("hash", "hashed", hash.as_ref().err());
+        hash.unwrap_or(Some(FAILED_HASH))
     }
 
     /// Checks this replica against the comparison that the current entry has confirmed.
@@ -223,6 +232,10 @@ impl<M: StateMachine> Replica<M> {
 
         let index = self.count.confirmed.index;
         let own = self.monitor.standing().own.remove(&index);
+        self.outcomes.confirm(index);
+
+        // The record no longer needs the outcomes so far. After later changes, it would take another pass over the state.
+        self.is_record_due |= self.monitor.changed_at() <= index;
 
         // A broken replica does not know its outcomes. The rebuild applies this entry again.
         if self.broken_at.is_none() {
@@ -256,37 +269,23 @@ impl<M: StateMachine> Replica<M> {
         let confirmed = &self.count.confirmed;
         let differs = own.zip(confirmed.hash).is_some_and(|(own, confirmed)| !own.matches(confirmed));
 
-        // A difference proves nothing if equal states can have different hashes.
-        let mut is_arbitrary = self.monitor.standing().is_arbitrary;
-        if differs && !is_arbitrary {
-            is_arbitrary = self.has_arbitrary_hash();
-        }
-
         let is_chosen = is_new && confirmed.is_chosen;
-        let has_departed = differs && !is_arbitrary;
-        if has_departed {
+        if differs {
             let cause = if is_chosen { Cause::Choice } else { Cause::Hash };
             self.depart(Index(confirmed.index), cause);
             return false;
         }
 
-        let has_comparable_hash = own.is_some() && !is_arbitrary;
         let was_withdrawn = self.is_withdrawn();
         self.monitor.update_standing(|standing| {
-            standing.is_arbitrary = is_arbitrary;
             standing.matched = confirmed.index;
-            standing.is_witness = confirmed.hash.is_none() || has_comparable_hash;
+            standing.is_witness = confirmed.hash.is_none() || own.is_some();
             standing.is_inherited = false;
 
-            // A match ends a departure only if this state was just chosen, or the node was allowed to keep it. Any
-            // other replica that has departed must be repaired, even if later commands have hidden the difference.
-            if let Some(departure) = standing.departure {
-                let may_keep_state = !self.checks.enforces && !departure.cause.is_outcome();
-                let needs_no_repair = is_chosen || may_keep_state;
-                if needs_no_repair && !self.monitor.is_damaged.get() {
-                    standing.departure = None;
-                }
-            }
+            // A match ends a departure only if this state was just chosen. Any other replica that has departed must be
+            // repaired, even if later commands have hidden the difference.
+            standing.departure.take_if(|_| is_chosen && !self.monitor.is_damaged.get());
+            standing.is_rolling_back &= standing.departure.is_some() || self.count.rollback.is_some();
             self.monitor.is_withdrawn.set(standing.departure.is_some());
         });
 
@@ -296,29 +295,25 @@ impl<M: StateMachine> Replica<M> {
         true
     }
 
-    /// Notes that the state is not the confirmed one, and withdraws it unless the node may go on with it.
+    /// Withdraws a state that is not the confirmed one, unless the operator has accepted whatever the replay computes.
     pub(super) fn depart(&self, index: Index, cause: Cause) {
-        let must_withdraw = self.checks.enforces || cause.is_binding();
-        self.monitor.is_withdrawn.set(self.is_withdrawn() || must_withdraw);
+        if self.monitor.is_accepting.get() {
+            return;
+        }
+
+        let is_in_replay = !self.monitor.has_caught_up.get();
+        let is_in_memory = self.is_typed() && !self.adapter.kind().is_on_disk();
+        let may_be_corrupt =
+            cause == Cause::Hash && is_in_memory && !is_in_replay && self.rebuilds_until.is_none();
 
         self.monitor.update_standing(|standing| {
-            let is_in_replay = !self.monitor.has_caught_up.get();
+            let is_first = standing.departure.is_none();
+            self.monitor.is_withdrawn.set(true);
             standing.depart(index.0, is_in_replay, cause);
+            if let Some(departure) = standing.departure.as_mut().filter(|_| is_first) {
+                departure.may_rebuild = may_be_corrupt && !standing.is_rolling_back;
+            }
         });
-    }
-
-    /// Lets a node that adopts the confirmed state pass a command that its release cannot apply. It skips all others
-    /// until it has fetched a state.
-    pub(super) fn give_up_after_error(&mut self, index: Index) {
-        if self.checks.adopts
-            && self.checks.enforces
-            && !self.is_legacy()
-            && let Some(error) = self.sessions.apply_error()
-        {
-            warn!(%index, %error, "this release cannot apply an entry, and will fetch the state from a peer");
-            self.has_given_up = true;
-            self.depart(index, Cause::Hash);
-        }
     }
 
     /// Stops maintaining a state that has turned out damaged, in this entry or on another thread.
@@ -337,11 +332,17 @@ impl<M: StateMachine> Replica<M> {
         self.monitor.is_full.set(false);
         self.monitor.is_withdrawn.set(false);
 
+        self.outcomes = Outcomes::default();
+        if self.count.changed <= self.count.latest() {
+            self.outcomes.begin(self.count.latest());
+        }
+
         let mut standing = self.monitor.standing();
         standing.own.clear();
         standing.matched = 0;
         standing.departure = None;
         standing.is_inherited = false;
+        standing.is_rolling_back = false;
         standing.restores += 1;
     }
 
@@ -353,9 +354,10 @@ impl<M: StateMachine> Replica<M> {
     /// Tells the node what the count has become.
     pub(super) fn publish_count(&self) {
         let count = self.stored_count();
-        self.monitor.is_held.set(self.current_hold().is_some());
+        self.monitor.is_held.set(self.is_paused());
         self.monitor.update_standing(|standing| {
             standing.own.retain(|index, _| count.open.iter().any(|comparison| comparison.index == *index));
+            standing.is_rolling_back |= count.rollback.is_some();
             standing.count = count;
             standing.set_undecided(&self.undecided);
             standing.broken_at = self.broken_at.map(|index| index.0);

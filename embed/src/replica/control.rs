@@ -10,11 +10,10 @@ use tracing::info;
 
 use super::{Announcement, Replica, Runner};
 use crate::{
-    confirm::{Matched, Replies, Report, Verdict, Vote},
+    confirm::{Report, Verdict},
     error::Stopped,
     format::{envelope::Envelope, markers::CONTROL},
     legacy,
-    members::RaftMembers,
     state::Switch,
 };
 
@@ -25,64 +24,52 @@ pub(crate) enum Control {
     Compare(()),
     #[prost(message, tag = "2")]
     Initial(InitialPiece),
-    /// Follows the initial state, and takes it to the version of the founders, even if that is 1.
-    #[prost(uint32, tag = "3")]
-    Migrate(u32),
     /// A node was [forced](crate::backup::Recovery) out of the cluster with this id.
     #[prost(fixed64, tag = "4")]
     Recovered(u64),
     /// Sets the clock to the time in the entry's envelope.
     #[prost(message, tag = "5")]
     ResetClock(()),
-    /// Only in a [`legacy`] log: from here on, states are confirmed.
-    #[prost(message, tag = "6")]
-    BeginConfirming(RaftMembers),
     #[prost(message, tag = "7")]
     Report(Report),
-    #[prost(message, tag = "8")]
-    Matched(Matched),
-    #[prost(message, tag = "9")]
-    Keep(Keep),
     #[prost(message, tag = "10")]
     Announce(Announcement),
-    /// Holds the cluster for this member, which is about to switch the version.
-    #[prost(uint64, tag = "11")]
-    Hold(u64),
-    /// Ends a hold, and may switch the version.
-    #[prost(message, tag = "12")]
-    EndHold(EndHold),
-    #[prost(message, tag = "13")]
-    Vote(Vote),
     #[prost(message, tag = "14")]
     Verdict(Verdict),
-    #[prost(message, tag = "15")]
-    Replies(Replies),
-    /// Only in a [`legacy`] log.
-    #[prost(message, tag = "16")]
-    Space(legacy::SpaceReport),
     /// Follows tables that a recovery has copied without their indexes.
     #[prost(message, tag = "17")]
     RebuildIndexes(()),
+    #[prost(message, tag = "18")]
+    Hold(SetHold),
+    #[prost(message, tag = "19")]
+    Migrate(Migrate),
 }
 
-/// Makes a member's state the confirmed one, once it has written a snapshot and reported.
+/// Begins a [`Hold`](crate::confirm::Hold), whose fields these are, or ends one.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(crate) struct Keep {
+pub(crate) struct SetHold {
+    /// The index of the hold that it ends, or 0. The entry has no effect once that hold has ended.
     #[prost(uint64, tag = "1")]
-    pub(crate) member: u64,
-    /// See [`Hold::may_have_departed`](crate::confirm::Hold::may_have_departed).
-    #[prost(bool, tag = "2")]
+    pub(crate) ends: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) node: u64,
+    #[prost(bool, tag = "3")]
+    pub(crate) keeps_state: bool,
+    #[prost(bool, tag = "4")]
     pub(crate) may_have_departed: bool,
+    #[prost(fixed64, optional, tag = "5")]
+    pub(crate) rollback: Option<u64>,
 }
 
+/// Takes the state to a version.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(crate) struct EndHold {
-    /// The hold's index. The entry has no effect once that hold has ended.
-    #[prost(uint64, tag = "1")]
+pub(crate) struct Migrate {
+    #[prost(uint32, tag = "1")]
+    pub(crate) version: u32,
+    /// The hold in which that was rehearsed, and which it ends. With 0, it follows the initial state, and goes to the
+    /// version of the founders, even if that is 1.
+    #[prost(uint64, tag = "2")]
     pub(crate) hold: u64,
-    /// The version to switch to, or 0 for none.
-    #[prost(uint32, tag = "2")]
-    pub(crate) switch_to: u32,
 }
 
 /// A piece of the initial state. A piece at offset 0 discards those before it.
@@ -102,12 +89,16 @@ pub(crate) struct InitialPiece {
 
 #[derive(prost::Message)]
 struct Frame {
-    #[prost(oneof = "Control", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17")]
+    #[prost(oneof = "Control", tags = "1, 2, 4, 5, 7, 10, 14, 17, 18, 19")]
     control: Option<Control>,
 }
 
 impl Control {
-    /// Decodes what follows the marker. Returns `None` if this release does not know it.
+    pub(crate) fn end_hold(index: u64) -> Self {
+        Self::Hold(SetHold { ends: index, ..SetHold::default() })
+    }
+
+    /// Decodes what follows the marker. Returns `None` if this release does not write it.
     pub(super) fn read(message: &[u8]) -> Option<Self> {
         <Frame as prost::Message>::decode(message).ok()?.control
     }
@@ -155,11 +146,6 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    fn could_begin_confirming(&self, members: &RaftMembers) -> bool {
-        let is_current = members.index == self.members.index;
-        self.is_legacy() && is_current && !self.is_forming() && !legacy::ignores_gate(&self.members)
-    }
-
     /// Returns the envelope and the message in `entry`, if that is a control entry.
     pub(super) fn control_in(&self, entry: &Entry) -> Option<(Option<Envelope>, Bytes)> {
         let (envelope, payload) = match Command::try_from(entry.payload.clone()) {
@@ -181,49 +167,42 @@ impl<M: StateMachine> Replica<M> {
         runner: Option<&mut dyn Runner<M>>,
     ) {
         let index = entry.id.index;
-        match Control::read(message) {
-            Some(Control::Compare(())) => self.compare(index),
-            Some(Control::Initial(piece)) if piece.term == entry.id.term.0 => self.add_piece(&piece),
-            Some(Control::Migrate(to)) if self.next_version().is_some_and(|next| next >= to) => {
-                self.migrate(index, entry.id, envelope, to, runner);
+        let control = match Control::read(message) {
+            Some(control) => control,
+            None => match self.apply_earlier_control(entry.id, message) {
+                Some(control) => control,
+                None => return,
+            },
+        };
+
+        match control {
+            Control::Compare(()) => self.compare(index),
+            Control::Report(report) => self.count_report(report),
+            Control::Verdict(verdict) => self.apply_verdict(entry.id, &verdict),
+            Control::Announce(announcement) => self.announce(index, announcement),
+            Control::Hold(hold) => self.set_hold(entry.id, envelope, hold),
+
+            Control::Initial(piece) if piece.term == entry.id.term.0 => self.add_piece(&piece),
+            Control::Migrate(Migrate { version, hold: hold @ 1.. }) => {
+                self.switch(index, version, hold, runner);
+            }
+            Control::Migrate(Migrate { version, .. }) if self.next_version() >= Some(version) => {
+                self.migrate(index, entry.id, envelope, version, runner);
                 self.changed(index, 0);
                 self.compare(index);
             }
-            Some(Control::BeginConfirming(members)) if self.could_begin_confirming(&members) => {
-                self.recorded.get_or_insert(Recorded::FIRST);
-                self.begin_confirming(index, &members);
-            }
-            Some(Control::Report(report)) => self.count_report(report),
-            Some(Control::Matched(matched)) => self.count.matched(matched),
-            Some(Control::Keep(keep)) => self.keep(entry.id, keep),
-            Some(Control::Announce(announcement)) => self.announce(announcement),
-            Some(Control::Hold(member)) => self.hold_for_switch(entry.id, envelope, member),
-            Some(Control::EndHold(end)) => self.end_hold(index, end, runner),
-            Some(Control::Vote(vote)) => self.count.vote(vote),
-            Some(Control::Verdict(verdict)) => self.apply_verdict(entry.id, &verdict),
-            Some(Control::Replies(replies)) => self.set_replier(entry.id, replies),
-            Some(Control::Space(report)) => report.apply(&mut self.count.full_disks),
-            Some(Control::Recovered(former)) => {
+            Control::Recovered(former) => {
                 info!(%index, former = %ClusterId(former), "the cluster was recovered from a single node");
             }
-            Some(Control::RebuildIndexes(())) => {
+            Control::RebuildIndexes(()) => {
                 let rebuilt = self.adapter.rebuild_indexes(self.sessions.machine_mut());
                 self.error = rebuilt.err().map(|error| format!("cannot build the indexes: {error}"));
             }
-            Some(Control::ResetClock(())) if !legacy::ignores_clock_reset(&self.members) => {
+            Control::ResetClock(()) if !legacy::ignores_clock_reset(&self.members) => {
                 self.reset_clock(entry.id, envelope);
             }
             // The condition above does not hold, so the entry has no effect.
-            Some(
-                Control::Initial(_)
-                | Control::Migrate(_)
-                | Control::ResetClock(())
-                | Control::BeginConfirming(_),
-            ) => {}
-            None => {
-                self.error =
-                    Some(format!("entry {index} needs a newer release of quorate; upgrade this node"));
-            }
+            Control::Initial(_) | Control::Migrate(_) | Control::ResetClock(()) => {}
         }
     }
 

@@ -1,18 +1,12 @@
-//! Keeps this replica's failed steps from showing until a verdict has decided them (decision 53).
+//! Keeps this replica's results from showing until their steps are settled (decision 67).
 
-use quorate_core::{Index, LogId, StateMachine};
+use quorate_core::{Index, LogId, StateMachine, sessions};
 
-use super::Replica;
-use crate::confirm::{Cause, Replies, Verdict};
+use super::{Replica, ReplicaReply, UnsettledReply};
+use crate::confirm::{Cause, Failure, MAX_STEPS, Step, Unsettled, Verdict};
 
 impl<M: StateMachine> Replica<M> {
     // ---- entries ----
-
-    pub(super) fn set_replier(&mut self, entry: LogId, Replies { build, term }: Replies) {
-        if term == entry.term.0 {
-            self.count.verdicts.set_replier(build, entry.index.0);
-        }
-    }
 
     pub(super) fn apply_verdict(&mut self, entry: LogId, verdict: &Verdict) {
         let is_valid = self.count.verdicts.decide(verdict, entry.term.0);
@@ -21,7 +15,7 @@ impl<M: StateMachine> Replica<M> {
         }
 
         self.decided_ahead = self.decided_ahead.max(verdict.through);
-        self.monitor.failures.skip(&verdict.failed, true);
+        self.monitor.failures.skip(verdict.failures(), true);
 
         // This replica's outcomes are unknown, or no longer matter.
         if self.has_given_up || self.is_withdrawn() {
@@ -29,11 +23,13 @@ impl<M: StateMachine> Replica<M> {
         }
 
         let decided = self.undecided.partition_point(|failure| failure.step <= verdict.through);
-        let own_failures = self.undecided.drain(..decided).map(|failure| failure.step);
-        let agrees = own_failures.eq(verdict.failed.iter().copied());
-        if !agrees {
-            let step = verdict.through;
-            self.depart(Index(step.index), Cause::Verdict { step, witness: verdict.node });
+        let own: Vec<Failure> = self.undecided.drain(..decided).collect();
+
+        let outcome = |failure: &Failure| (failure.step, failure.is_dropped);
+        if !own.iter().map(outcome).eq(verdict.failures().map(|failure| outcome(&failure))) {
+            let overruled = own.iter().map(|own| own.step).find(|step| !verdict.failed.contains(step));
+            let step = overruled.unwrap_or(verdict.through);
+            self.depart(Index(verdict.through.index), Cause::Verdict { step, witness: verdict.node });
         }
     }
 
@@ -42,24 +38,32 @@ impl<M: StateMachine> Replica<M> {
         let decided = self.count.verdicts.decided;
         if verdict.follows(self.decided_ahead.max(decided), entry.term.0) {
             self.decided_ahead = verdict.through;
-            self.monitor.failures.skip(&verdict.failed, false);
+            self.monitor.failures.skip(verdict.failures(), false);
         }
     }
 
     /// A confirmation at `index` lets all earlier steps stand that have no verdict.
-    pub(super) fn overrule_failures_through(&self, index: u64) {
-        let Some(first) = self.undecided.first() else { return };
-        if first.step.index <= index && !self.is_withdrawn() {
+    pub(super) fn overrule_failures_through(&mut self, index: u64) {
+        let overruled = self.undecided.partition_point(|failure| failure.step.index <= index);
+        let first = self.undecided.drain(..overruled).next();
+        if let Some(first) = first.filter(|_| !self.is_withdrawn()) {
             self.depart(Index(index), Cause::Failure(first.step));
         }
     }
 
-    // ---- this replica's own failures ----
+    // ---- this replica's own steps ----
 
-    /// Takes note of the steps that have failed in the entry at `index`.
-    pub(super) fn collect_failures(&mut self, index: Index) {
+    /// Takes note of the outcomes of the steps in the entry at `index`.
+    pub(super) fn follow_steps(&mut self, index: Index) {
+        self.outcomes.add(self.monitor.failures.take_outcome());
+        self.is_record_due = true;
+
         let new = self.monitor.failures.take_new();
         if new.is_empty() {
+            // The leader settles them.
+            if !self.is_shared() && self.rebuilds_until.is_none() {
+                self.monitor.update_standing(|standing| standing.count.changed = index.0);
+            }
             return;
         }
 
@@ -70,20 +74,54 @@ impl<M: StateMachine> Replica<M> {
         if self.monitor.failures.is_state_broken.get() {
             self.has_given_up = true;
             self.broken_at = Some(index);
+            self.shown_through = self.shown_through.max(index.0);
         }
         self.publish();
     }
 
-    /// Returns whether a reply to a command may leave this replica.
-    pub(super) fn may_reply(&self) -> bool {
-        let may_show_state = !self.is_withdrawn() && !self.is_undecided();
+    /// Returns whether this replica may show a step that has succeeded here, before that is settled.
+    fn is_shared(&self) -> bool {
+        // A hand-written state machine has no failed steps, and a replica without a node has nobody to show one to.
+        self.count.verdicts.is_shared(self.checks.build) || !self.is_typed() || self.checks.node.is_none()
+    }
 
-        // The log must name the build that replies, so that the members can tell on which builds a step must fail. A
-        // hand-written state machine has no failed steps.
-        let is_replier = self.count.verdicts.is_replier(self.checks.build);
-        let may_build_reply = is_replier || !self.is_typed();
+    /// Returns what must be settled before a result of the current state is shown, if anything.
+    pub(crate) fn unsettled(&self) -> Option<Unsettled> {
+        let through = if self.is_shared() {
+            self.undecided.last()?.step
+        } else {
+            Step::end_of(self.monitor.changed_at())
+        };
 
-        may_show_state && may_build_reply
+        (through > self.count.settled()).then(|| Unsettled {
+            through,
+            failed_before: self.count.verdicts.failed,
+            failed: self.undecided.iter().map(|failure| failure.step).collect(),
+        })
+    }
+
+    /// Adds to a reply how far it can be trusted.
+    pub(super) fn qualify(&self, reply: sessions::Reply) -> ReplicaReply {
+        let is_own_state_in_doubt = self.is_withdrawn() || self.monitor.is_accepting.get();
+        let is_rebuilding = self.broken_at.is_some() || self.rebuilds_until.is_some();
+        if is_own_state_in_doubt || is_rebuilding || self.undecided.len() > MAX_STEPS {
+            return ReplicaReply::Withheld;
+        }
+
+        match self.unsettled() {
+            Some(outcomes) => ReplicaReply::Unsettled(UnsettledReply { reply, outcomes }),
+            None => ReplicaReply::Session(reply),
+        }
+    }
+
+    /// Returns whether a read must wait, because a step has failed here or the members' states differ.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.is_undecided() || self.count.disputed > 0
+    }
+
+    /// Returns the last entry that this replica has applied.
+    pub(crate) fn last_index(&self) -> Index {
+        self.last.map_or(Index(0), |last| last.index)
     }
 
     /// Returns whether the state must not be shown yet, because a failure awaits its verdict.
@@ -106,10 +144,16 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Releases the events and the callers that no longer wait for a verdict.
-    pub(super) fn release_decided(&self) {
-        if self.is_undecided() && self.broken_at.is_none() && !self.is_withdrawn() {
-            self.adapter.release_events(self.machine(), self.undecided.first().map(|first| first.step));
+    pub(super) fn release_settled(&self) {
+        if self.broken_at.is_none() && !self.is_withdrawn() {
+            let settled = self.count.settled();
+            let first_failure = self.undecided.first().map(|first| first.step);
+            let is_shared = self.is_shared();
+
+            let may_show = |step| (is_shared || step <= settled) && first_failure.is_none_or(|it| step < it);
+            self.adapter.release_events(self.machine(), &may_show);
         }
+        self.monitor.holds_results.set(!self.is_shared());
 
         let is_waiting = !self.undecided.is_empty() || self.broken_at.is_some();
         self.monitor.failures.are_undecided.set(is_waiting && !self.is_withdrawn());
@@ -123,7 +167,17 @@ impl<M: StateMachine> Replica<M> {
 
         // A rebuild starts from a snapshot that precedes the broken step. One that includes the step comes from a peer.
         let broken_at = self.broken_at.take();
-        let is_rebuild = broken_at.is_some_and(|at| self.monitor.changed_at() < at.0);
+        let mut standing = self.monitor.standing();
+        let is_repair = standing.departure.is_some_and(|departure| departure.may_rebuild);
+        let is_rebuild =
+            broken_at.or(is_repair.then_some(last)).is_some_and(|at| self.monitor.changed_at() < at.0);
+
+        // Until its end, the node must neither show nor report the past.
+        if is_rebuild && is_repair {
+            standing.broken_at = Some(last.0);
+            failures.are_undecided.set(true);
+        }
+        drop(standing);
 
         self.rebuilds_until = is_rebuild.then_some(last);
         if !is_rebuild {
@@ -136,7 +190,6 @@ impl<M: StateMachine> Replica<M> {
     pub(super) fn finish_rebuild(&mut self, index: Index) {
         if self.rebuilds_until.is_some_and(|until| until <= index) {
             self.rebuilds_until = None;
-            self.publish_variants();
             self.publish();
         }
     }

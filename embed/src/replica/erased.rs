@@ -26,7 +26,8 @@ pub(crate) trait AnyReplica {
     fn due(&self) -> Option<Due>;
     fn export(&self) -> Result<Bytes, CodecError>;
     fn initial_hash(&self) -> Option<u64>;
-    fn has_arbitrary_hash(&self) -> bool;
+    /// Returns a field whose hash differs between equal states.
+    fn arbitrary_field(&self) -> Option<String>;
     fn takes_snapshots(&self) -> bool;
     /// Returns whether the application's state must not be used, because a failed step awaits its verdict.
     fn is_undecided(&self) -> bool;
@@ -34,7 +35,7 @@ pub(crate) trait AnyReplica {
     fn check_at_rest(&self) -> Option<bool>;
     fn check_timers(&self) -> Result<(), String>;
     fn rehearse(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String>;
-    fn due_announcement(&self, node: NodeId, offers: u32, is_manual: bool) -> Option<Announcement>;
+    fn has_announcement(&self, announcement: &Announcement) -> bool;
     fn offers(&self) -> Vec<(NodeId, u32)>;
     /// Returns whether any member has announced that a switch needs the operator's word.
     fn is_manual(&self) -> bool;
@@ -79,8 +80,8 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
         Self::initial_hash(self)
     }
 
-    fn has_arbitrary_hash(&self) -> bool {
-        Self::has_arbitrary_hash(self)
+    fn arbitrary_field(&self) -> Option<String> {
+        Self::arbitrary_field(self)
     }
 
     fn is_undecided(&self) -> bool {
@@ -96,7 +97,8 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
     }
 
     fn check_timers(&self) -> Result<(), String> {
-        catch(|| self.adapter.check_timers(self.machine()))
+        let checks_values = !self.monitor.is_accepting.get();
+        catch(|| self.adapter.check_timers(self.machine(), checks_values))
             .unwrap_or_else(|panic| Err(format!("decoding the command of a pending timer {panic}")))
     }
 
@@ -105,8 +107,9 @@ impl<M: StateMachine> AnyReplica for Replica<M> {
             .unwrap_or_else(|panic| Err(format!("copying, encoding or hashing the state {panic}")))
     }
 
-    fn due_announcement(&self, node: NodeId, offers: u32, is_manual: bool) -> Option<Announcement> {
-        Self::due_announcement(self, node, offers, is_manual)
+    fn has_announcement(&self, announcement: &Announcement) -> bool {
+        let build = self.count.verdicts.builds.get(&announcement.node);
+        self.releases.of(announcement.node) == Some(announcement) && build == Some(&announcement.build)
     }
 
     fn offers(&self) -> Vec<(NodeId, u32)> {
@@ -146,17 +149,18 @@ pub(super) trait AnyAdapter<M>: Debug + Send + Sync + UnwindSafe + RefUnwindSafe
     fn version(&self) -> u32;
     fn switch_version(&self, machine: &mut M, switch: Switch);
     fn rehearse(&self, machine: &M, switch: Switch, twice: bool) -> Result<(), String>;
-    fn check_timers(&self, machine: &M) -> Result<(), String>;
+    fn check_timers(&self, machine: &M, checks_values: bool) -> Result<(), String>;
     fn reset_clock(&self, machine: &mut M, entry: LogId, envelope: Envelope);
     fn rebuild_indexes(&self, machine: &mut M) -> Result<(), StateError>;
     fn report_gap(&self, machine: &M);
-    fn release_events(&self, machine: &M, undecided: Option<Step>);
+    fn release_events(&self, machine: &M, may_show: &dyn Fn(Step) -> bool);
     fn configure(&self, machine: &mut M, settings: Settings);
     fn check_release(&self, machine: &M, check: Check, switch: Option<Switch>) -> Option<BoxFuture<Verdict>>;
     fn upkeep(&self, machine: &M, is_space_low: bool) -> Option<BoxFuture<()>>;
     fn begin_trial(&self, machine: &M, entry: Entry) -> Option<Trial>;
     fn export(&self, machine: &M) -> Result<Bytes, CodecError>;
-    fn has_arbitrary_hash(&self, machine: &M) -> bool;
+    fn arbitrary_field(&self, machine: &M) -> Option<String>;
+    fn is_cheap_to_hash(&self, machine: &M) -> bool;
 }
 
 pub(super) fn adapter_of<S: Replicate>() -> Box<dyn AnyAdapter<S::Machine>> {
@@ -180,8 +184,8 @@ impl<S: Replicate> AnyAdapter<S::Machine> for PhantomData<fn(S)> {
         S::PrivateAdapter::rehearse(machine, switch, twice)
     }
 
-    fn check_timers(&self, machine: &S::Machine) -> Result<(), String> {
-        S::PrivateAdapter::check_timers(machine)
+    fn check_timers(&self, machine: &S::Machine, checks_values: bool) -> Result<(), String> {
+        S::PrivateAdapter::check_timers(machine, checks_values)
     }
 
     fn rebuild_indexes(&self, machine: &mut S::Machine) -> Result<(), StateError> {
@@ -198,9 +202,9 @@ impl<S: Replicate> AnyAdapter<S::Machine> for PhantomData<fn(S)> {
         }
     }
 
-    fn release_events(&self, machine: &S::Machine, undecided: Option<Step>) {
+    fn release_events(&self, machine: &S::Machine, may_show: &dyn Fn(Step) -> bool) {
         if let Some(sinks) = S::PrivateAdapter::sinks(machine) {
-            sinks.0.release(undecided);
+            sinks.0.release(may_show);
         }
     }
 
@@ -229,7 +233,11 @@ impl<S: Replicate> AnyAdapter<S::Machine> for PhantomData<fn(S)> {
         S::PrivateAdapter::export(machine)
     }
 
-    fn has_arbitrary_hash(&self, machine: &S::Machine) -> bool {
-        S::PrivateAdapter::has_arbitrary_hash(machine)
+    fn arbitrary_field(&self, machine: &S::Machine) -> Option<String> {
+        S::PrivateAdapter::arbitrary_field(machine)
+    }
+
+    fn is_cheap_to_hash(&self, machine: &S::Machine) -> bool {
+        S::PrivateAdapter::is_cheap_to_hash(machine)
     }
 }

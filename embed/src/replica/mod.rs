@@ -7,8 +7,10 @@ mod checkpoint;
 mod confirming;
 mod control;
 mod deciding;
+mod earlier;
 mod erased;
 mod offline;
+mod recording;
 mod snapshot;
 mod switching;
 
@@ -21,26 +23,25 @@ use quorate_core::{
     StateMachine,
     sessions::{self, Limits, Sessions},
 };
-use tracing::error;
 
 use crate::{
-    confirm::{Count, Failure, Standing, Step},
+    confirm::{self, Count, Failure, Outcomes, Standing, Step, Unsettled},
     error::{Error, Stopped},
     format::{
         markers::{CONTROL, MEMBERS},
-        names::Names,
+        names::Application,
     },
-    legacy::{self, RecordedHash},
+    legacy,
     members::{Change, MemberList, MembershipError, RaftMembers, Receipt, Record, Registry, Update},
     problem::catch,
-    state::{Adapter as _, Floor, Kind as StateKind, Monitor, Replicate, disk::Settings},
+    state::{Adapter as _, Floor, Kind as StateKind, Monitor, Repeat, Replicate, disk::Settings},
 };
 use control::Recorded;
 use erased::AnyAdapter;
 use switching::Releases;
 
 pub(crate) use confirming::Checks;
-pub(crate) use control::{Control, Due, EndHold, InitialPiece, Keep};
+pub(crate) use control::{Control, Due, InitialPiece, Migrate, SetHold};
 pub(crate) use erased::{AnyReplica, DowncastReplica};
 pub(crate) use offline::Runner;
 pub(crate) use switching::Announcement;
@@ -74,11 +75,18 @@ pub struct Replica<M> {
 
     // The remaining fields are not replicated.
     adapter: Box<dyn AnyAdapter<M>>,
-    names: Names,
+    names: Application,
     monitor: Arc<Monitor>,
     checks: Checks,
-    /// What the replay must reproduce, according to the node file.
-    expected: Option<RecordedHash>,
+    /// What the replay must reproduce.
+    expected: Option<confirm::Record>,
+    /// What the steps have given since the last confirmation, on a sole voter.
+    outcomes: Outcomes,
+    /// Those have changed since the record was written.
+    is_record_due: bool,
+    /// The entries up to here may have been shown before a rebuild applies them again.
+    shown_through: u64,
+    repeats: Repeat,
     /// The last command or membership, or `None` if none has followed the snapshot.
     last: Option<LogId>,
     /// The last entry that asked for a comparison.
@@ -114,11 +122,23 @@ pub enum ReplicaReply {
     Held,
     /// The session command was applied, but this replica cannot vouch for its reply. Repeat it.
     Withheld,
+    /// The reply to a session command, which must not be shown before a verdict.
+    Unsettled(UnsettledReply),
+}
+
+/// **Advanced.** See [`ReplicaReply::Unsettled`].
+#[derive(Debug)]
+pub struct UnsettledReply {
+    pub(crate) reply: sessions::Reply,
+    pub(crate) outcomes: Unsettled,
 }
 
 /// The encodings of the replies that ask for a retry.
 const HELD: &[u8] = &[CONTROL, 1];
 const WITHHELD: &[u8] = &[CONTROL, 2];
+
+/// Follows [`CONTROL`] in an [`UnsettledReply`], and precedes its outcomes with their length, and the reply.
+const UNSETTLED: u8 = 3;
 
 #[derive(prost::Message)]
 struct MembersReply {
@@ -147,6 +167,10 @@ impl<M: StateMachine> Replica<M> {
             monitor,
             checks: Checks::DEFAULT,
             expected: None,
+            outcomes: Outcomes::default(),
+            is_record_due: false,
+            shown_through: 0,
+            repeats: Repeat::None,
             last: None,
             compare_at: Index(0),
             error: None,
@@ -172,14 +196,16 @@ impl<M: StateMachine> Replica<M> {
         Ok(replica)
     }
 
-    /// Sets the node's checks, and the hash that its node file has for the replay.
-    pub(crate) fn with_checks(mut self, checks: Checks, hash: Option<RecordedHash>) -> Self {
+    /// Sets the node's checks, and what its replay must reproduce.
+    pub(crate) fn with_checks(mut self, checks: Checks, record: Option<confirm::Record>) -> Self {
         self.checks = checks;
-        let is_withdrawn = checks.enforces && self.monitor.standing().departure.is_some();
-        self.monitor.is_withdrawn.set(is_withdrawn);
+        let mut standing = self.monitor.standing();
+        standing.departure.take_if(|_| self.monitor.is_accepting.get());
+        self.monitor.is_withdrawn.set(standing.departure.is_some());
+        drop(standing);
 
         // The replay passes only the entries after the checkpoint.
-        self.expected = hash.filter(|hash| hash.index > self.applied().index.0);
+        self.expected = record.filter(|record| record.index > self.applied().index.0);
         self.monitor.set_replaying(self.expected.is_some());
 
         self.publish();
@@ -197,9 +223,9 @@ impl<M: StateMachine> Replica<M> {
         catch(|| self.machine().state_hash()).ok().flatten()
     }
 
-    /// Returns whether equal states can have different hashes, in which case a difference proves nothing.
-    fn has_arbitrary_hash(&self) -> bool {
-        catch(|| self.adapter.has_arbitrary_hash(self.machine())).unwrap_or(false)
+    /// Returns a field whose hash differs between equal states, to explain a difference.
+    fn arbitrary_field(&self) -> Option<String> {
+        catch(|| self.adapter.arbitrary_field(self.machine())).ok().flatten()
     }
 
     /// Returns `false` for a hand-written state machine.
@@ -210,6 +236,11 @@ impl<M: StateMachine> Replica<M> {
     /// Returns whether the entries follow the [`legacy`] rules of a log without confirmations.
     const fn is_legacy(&self) -> bool {
         self.members.cluster != 0 && !self.count.has_begun()
+    }
+
+    /// Returns whether an earlier release has appended the entries, which keep their [`legacy`] meaning.
+    const fn has_earlier_rules(&self) -> bool {
+        self.members.cluster != 0 && self.members.protocol() < PROTOCOL
     }
 
     /// Fails if the other members have moved on to a protocol that this release does not know.
@@ -227,22 +258,33 @@ impl<M: StateMachine> Replica<M> {
             self.undecided.clear();
         }
 
-        let version = self.version();
-        let is_out_of_space = self.members.full_voters().chain(self.count.full_voters()).next().is_some();
-        let is_legacy = self.is_legacy();
-
         // A rebuild applies old entries again, which the node must not see.
         if self.rebuilds_until.is_none() {
-            self.monitor.is_out_of_space.set(is_out_of_space);
-            self.monitor.set_version(version);
-            self.monitor.failures.are_allowed.set(!is_legacy);
-            self.monitor.failures.stop_at_panic.set(self.checks.stops_at_panic);
-            self.release_decided();
+            self.monitor.is_out_of_space.set(self.is_out_of_space());
+            self.monitor.set_version(self.version());
+            self.monitor.failures.are_allowed.set(!self.is_legacy() && !self.checks.stops_at_failure);
+            self.monitor.set_unknown_to_rollback(self.commands_unknown_to_rollback());
+            self.release_settled();
             self.publish_count();
         }
+        self.configure();
+    }
 
-        let settings =
-            Settings { version, is_legacy, is_out_of_space, floor: Floor::of(self.members.timeline()) };
+    fn is_out_of_space(&self) -> bool {
+        self.members.full_voters().chain(self.count.full_voters()).next().is_some()
+    }
+
+    fn configure(&mut self) {
+        let settings = Settings {
+            version: self.version(),
+            is_legacy: self.is_legacy(),
+            drops_failed_timers: self.has_earlier_rules(),
+            is_out_of_space: self.is_out_of_space(),
+            floor: Floor::of(self.members.timeline()),
+            repeats: self.repeats,
+            hashes_outcomes: self.is_sole_voter(),
+            has_other_past: self.count.rollback.is_some() || self.monitor.is_accepting.get(),
+        };
         self.adapter.configure(self.sessions.machine_mut(), settings);
     }
 
@@ -257,38 +299,7 @@ impl<M: StateMachine> Replica<M> {
             self.pieces = Vec::new();
         }
 
-        if let Some(expected) = self.expected
-            && expected.index <= id.index.0
-        {
-            self.expected = None;
-            self.verify_replay(id, expected);
-        }
-    }
-
-    /// Ends the replay, which has reached or passed the recorded hash with the entry `id`. Stops the node instead if
-    /// the state differs from the recorded one.
-    fn verify_replay(&self, id: LogId, expected: RecordedHash) {
-        // It is another entry if a snapshot has skipped that one, or the store is an older copy that never had it.
-        let is_recorded_entry = expected.index == id.index.0 && expected.term == id.term.0;
-        let has_changed = is_recorded_entry
-            && self.monitor.is_replaying()
-            && self.apply_error().is_none()
-            && self.whole_hash().is_some_and(|own| own != expected.hash)
-            && !self.has_arbitrary_hash();
-
-        if has_changed {
-            let changed = Stopped::StateChanged { index: Some(id.index), part: None };
-
-            // The hash may be that of a corrupt state. The comparison with the other members then decides.
-            let asks_peers = self.checks.adopts && self.members.members.len() > 1;
-            if self.checks.enforces && !asks_peers {
-                self.monitor.fail(changed);
-                return;
-            }
-            error!("{changed}");
-        }
-
-        self.monitor.set_replaying(false);
+        self.follow_record(id);
     }
 
     fn update(&mut self, entry: &Entry, update: &[u8]) -> Result<Receipt, MembershipError> {
@@ -326,7 +337,6 @@ impl<M: StateMachine> Replica<M> {
     pub(crate) fn apply_with(&mut self, entry: &Entry, runner: Option<&mut dyn Runner<M>>) -> ReplicaReply {
         let reply = if let Some(update) = entry.payload.strip_prefix(&[MEMBERS]) {
             let result = self.update(entry, update);
-            self.publish_variants();
             self.publish();
             ReplicaReply::Members(result)
         } else if self.is_held(entry) {
@@ -349,6 +359,12 @@ impl<M: StateMachine> Replica<M> {
             return ReplicaReply::Withheld;
         }
 
+        let repeats = self.repeats_at(entry.id.index);
+        if repeats != self.repeats {
+            self.repeats = repeats;
+            self.configure();
+        }
+
         let idle_ticks = self.monitor.stopwatch.idle_ticks();
         let reply = match runner {
             Some(runner) => self.sessions.apply_with(entry, |machine, entry| runner.apply(machine, entry)),
@@ -359,19 +375,23 @@ impl<M: StateMachine> Replica<M> {
         let is_idle = is_registration || self.monitor.stopwatch.idle_ticks() > idle_ticks;
         if !is_idle {
             self.changed(entry.id.index, entry.payload.len() + ENTRY_OVERHEAD);
+            self.follow_steps(entry.id.index);
         }
-        self.collect_failures(entry.id.index);
-        self.give_up_after_error(entry.id.index);
 
         // A registration shows nothing of the state.
-        let may_reply = self.may_reply() || is_registration;
-        if may_reply { ReplicaReply::Session(reply) } else { ReplicaReply::Withheld }
+        if is_registration { ReplicaReply::Session(reply) } else { self.qualify(reply) }
     }
 
-    /// Returns whether a hold keeps this entry from being applied.
+    /// Returns whether commands are not applied for now.
+    const fn is_paused(&self) -> bool {
+        // In a dispute, each replica would give its own reply.
+        self.current_hold().is_some() || (self.count.disputed > 0 && !self.has_earlier_rules())
+    }
+
+    /// Returns whether a pause keeps this entry from being applied.
     fn is_held(&self, entry: &Entry) -> bool {
         let is_command = || matches!(entry.payload.clone().try_into(), Ok(sessions::Command::Apply { .. }));
-        self.current_hold().is_some() && is_command()
+        self.is_paused() && is_command()
     }
 }
 
@@ -418,7 +438,6 @@ impl<M: StateMachine> StateMachine for Replica<M> {
 
         self.follow_members(id.index, &RaftMembers::of(id.index, membership));
         self.releases.retain(|node| membership.contains(NodeId(node)));
-        self.publish_variants();
         self.publish();
         self.applied_entry(id);
     }
@@ -471,7 +490,9 @@ impl<M: StateMachine> StateMachine for Replica<M> {
     /// An unverified replay is not compared: two nodes with the same wrong release could outvote the right one.
     fn is_hash_due(&self, entry: &Entry, scheduled: bool) -> bool {
         let is_comparable = !self.monitor.is_replaying() && !self.has_given_up && !self.is_undecided();
-        let scheduled = scheduled && !self.skips_scheduled_hashes();
+
+        // The runtime's scheduled hashes only repeat the comparisons in the log, so they must be cheap.
+        let scheduled = scheduled && !self.is_hash_slow();
         let is_due = scheduled || entry.id.index == self.compare_at;
         is_due && is_comparable
     }
@@ -555,9 +576,7 @@ impl<M: StateMachine> Registry for Replica<M> {
     fn result(reply: ReplicaReply) -> Result<Receipt, MembershipError> {
         match reply {
             ReplicaReply::Members(result) => result,
-            ReplicaReply::Session(_) | ReplicaReply::Held | ReplicaReply::Withheld => {
-                Err(MembershipError::Invalid(format!("unexpected reply {reply:?}")))
-            }
+            _ => Err(MembershipError::Invalid(format!("unexpected reply {reply:?}"))),
         }
     }
 }
@@ -572,6 +591,10 @@ impl From<ReplicaReply> for Bytes {
             ReplicaReply::Session(reply) => reply.into(),
             ReplicaReply::Held => Self::from_static(HELD),
             ReplicaReply::Withheld => Self::from_static(WITHHELD),
+            ReplicaReply::Unsettled(UnsettledReply { reply, outcomes }) => {
+                let outcomes = outcomes.encode_length_delimited_to_vec();
+                [&[CONTROL, UNSETTLED][..], &outcomes, &Self::from(reply)].concat().into()
+            }
             ReplicaReply::Members(Ok(receipt)) => {
                 tagged(MEMBERS, &MembersReply { receipt: Some(receipt), ..MembersReply::default() })
             }
@@ -590,6 +613,11 @@ impl TryFrom<Bytes> for ReplicaReply {
         let reply = match &bytes[..] {
             HELD => return Ok(Self::Held),
             WITHHELD => return Ok(Self::Withheld),
+            [CONTROL, UNSETTLED, rest @ ..] => {
+                let mut rest = bytes.slice_ref(rest);
+                let outcomes = Unsettled::decode_length_delimited(&mut rest)?;
+                return Ok(Self::Unsettled(UnsettledReply { reply: rest.try_into()?, outcomes }));
+            }
             [MEMBERS, reply @ ..] => reply,
             _ => return Ok(Self::Session(bytes.try_into()?)),
         };

@@ -30,7 +30,7 @@ impl<M: StateMachine> Replica<M> {
     pub(crate) fn offline(self, compares: bool) -> Self {
         self.monitor.has_caught_up.set(true);
         self.monitor.failures.set_build(BUILD);
-        self.with_checks(Checks { compares, stops_at_panic: false, build: BUILD, ..Checks::DEFAULT }, None)
+        self.with_checks(Checks { compares, build: BUILD, ..Checks::DEFAULT }, None)
     }
 
     pub(crate) const fn machine_mut(&mut self) -> &mut M {
@@ -48,7 +48,8 @@ impl<M: StateMachine> Replica<M> {
     pub(crate) fn skip_undecided(&self, mut steps: Vec<Step>) {
         let decided = self.count.verdicts.decided;
         steps.retain(|step| *step > decided.max(self.decided_ahead));
-        self.monitor.failures.skip(&steps, false);
+        let failure = |step| Failure { step, build: Failure::NO_BUILD, is_dropped: false };
+        self.monitor.failures.skip(steps.into_iter().map(failure), false);
     }
 
     /// Lets the comparisons before `index` pass without a hash.
@@ -116,7 +117,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Runs the checks of a starting node, and rehearses the migration to this release if it has one.
     pub(crate) fn check_upgrade(&self) -> Result<(), String> {
-        self.adapter.check_timers(self.machine())?;
+        self.adapter.check_timers(self.machine(), true)?;
 
         // Without a node, the check runs on this thread.
         if let Some(mut check) = self.check_release(Check::AllRows, None) {

@@ -1,7 +1,7 @@
 //! The snapshot of a [`Replica`]: [`SNAPSHOT_MAGIC`], [`VERSION`], the member list and an [`Established`] as
 //! [messages](message), and the snapshot of the sessions.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Weak, atomic::Ordering::Relaxed};
 
 use quorate_core::{Frozen, Sink, SnapshotInfo, Source, StateError, StateMachine};
 use tracing::error;
@@ -54,11 +54,13 @@ impl<M: StateMachine> Replica<M> {
 
     pub(super) fn freeze_all(&self) -> Option<Box<dyn Frozen>> {
         if self.has_given_up {
-            return Some(Box::new(Postponed("the state is about to be replaced")));
+            let why =
+                if self.broken_at.is_some() { self.postpone() } else { "the state is about to be replaced" };
+            return Some(Box::new(Postponed(why)));
         }
 
         if self.must_await_verdict() {
-            return Some(Box::new(Postponed("a step has failed, and awaits its verdict")));
+            return Some(Box::new(Postponed(self.postpone())));
         }
 
         let sessions = match catch(|| self.sessions.freeze()) {
@@ -78,6 +80,12 @@ impl<M: StateMachine> Replica<M> {
         }
 
         Some(Box::new(FrozenReplica { head: self.head(), sessions, monitor: Arc::downgrade(&self.monitor) }))
+    }
+
+    /// Tells a backup to try again after the verdict. Returns the reason.
+    fn postpone(&self) -> &'static str {
+        self.monitor.postponed_copies.fetch_add(1, Relaxed);
+        "a step has failed, and awaits its verdict"
     }
 
     /// Captures the replica before its first entry, or in a replay.
@@ -135,7 +143,6 @@ impl<M: StateMachine> Replica<M> {
         }
 
         self.monitor.set_changed_at(self.count.changed);
-        self.publish_variants();
         Ok(())
     }
 }

@@ -1,9 +1,9 @@
-//! What the members' releases offer, and the switch to a new version (decision 52).
+//! What the members' releases offer, and the switch to a new version (decision 67).
 
 use quorate_core::{Index, LogId, NodeId, StateMachine, Term};
 use quorate_runtime_tokio::BoxFuture;
 
-use super::{Replica, Runner, control::EndHold};
+use super::{Replica, Runner};
 use crate::{
     confirm::Hold,
     error::Stopped,
@@ -24,10 +24,13 @@ pub(crate) struct Announcement {
     #[prost(bool, tag = "3")]
     pub(crate) is_manual: bool,
     #[prost(message, required, tag = "4")]
-    application: Application,
-    /// The paths of the variants in its commands.
-    #[prost(string, repeated, tag = "5")]
-    variants: Vec<String>,
+    pub(crate) application: Application,
+    /// Its build, or [`STOPPING`](crate::confirm::STOPPING). It is 0 in a [`legacy`](crate::legacy) entry.
+    #[prost(fixed64, tag = "6")]
+    pub(crate) build: u64,
+    /// The leader says that the member does not answer. Only `node` is set then.
+    #[prost(bool, tag = "7")]
+    pub(crate) is_silent: bool,
 }
 
 /// The replicated knowledge of the members' releases.
@@ -39,13 +42,14 @@ pub(super) struct Releases {
     /// The latest of each member.
     #[prost(message, repeated, tag = "2")]
     announcements: Vec<Announcement>,
-    /// The variants of the last release that had the cluster's version. A rollback would return to it.
-    #[prost(string, repeated, tag = "3")]
-    variants_of_version: Vec<String>,
+    /// The [commands](Application::commands) of the last release that had the cluster's version. A rollback would return
+    /// to it.
+    #[prost(string, repeated, tag = "4")]
+    commands_of_version: Vec<String>,
 }
 
 impl Releases {
-    fn of(&self, node: u64) -> Option<&Announcement> {
+    pub(super) fn of(&self, node: u64) -> Option<&Announcement> {
         self.announcements.iter().find(|announcement| announcement.node == node)
     }
 
@@ -63,24 +67,14 @@ impl Releases {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Returns what this node must announce, unless the cluster knows it.
-    pub(super) fn due_announcement(
-        &self,
-        node: NodeId,
-        offers: u32,
-        is_manual: bool,
-    ) -> Option<Announcement> {
-        let application = self.names.application.clone();
-        let own = Announcement { node: node.0, offers, is_manual, application, variants: self.names.paths() };
+    pub(super) fn announce(&mut self, index: Index, announcement: Announcement) {
+        if announcement.is_silent {
+            self.count.announce(index.0, announcement.node, None);
+            return;
+        }
 
-        let is_known = self.releases.of(node.0) == Some(&own);
-        let is_due = self.is_typed() && !is_known;
-        is_due.then_some(own)
-    }
-
-    pub(super) fn announce(&mut self, announcement: Announcement) {
         let version = self.version();
-        let Releases { application, announcements, variants_of_version } = &mut self.releases;
+        let Releases { application, announcements, commands_of_version } = &mut self.releases;
         let Some(member) = self.members.members.iter().find(|member| member.id == announcement.node) else {
             return;
         };
@@ -93,7 +87,10 @@ impl<M: StateMachine> Replica<M> {
         }
 
         if member.app_version <= version {
-            variants_of_version.clone_from(&announcement.variants);
+            commands_of_version.clone_from(&announcement.application.commands);
+        }
+        if announcement.build != 0 {
+            self.count.announce(index.0, announcement.node, Some(announcement.build));
         }
         if application.is_none() {
             *application = Some(announcement.application.clone());
@@ -104,45 +101,25 @@ impl<M: StateMachine> Replica<M> {
         if let Err(foreign) = self.check_application() {
             self.monitor.fail(foreign);
         }
-        self.publish_variants();
     }
 
     /// Checks that the state belongs to this application.
     pub(super) fn check_application(&self) -> Result<(), Stopped> {
         match &self.releases.application {
-            Some(bound) if self.names.application.is_foreign_to(bound) => {
+            Some(bound) if self.names.is_foreign_to(bound) => {
                 Err(Stopped::OtherApplication { names: [&bound.commands[..], &bound.fields].concat() })
             }
             _ => Ok(()),
         }
     }
 
-    /// Tells the node which of its variants it must not propose.
-    pub(super) fn publish_variants(&self) {
-        if self.rebuilds_until.is_some() {
-            return;
+    /// Returns this release's commands that the one before a pending switch lacks.
+    pub(super) fn commands_unknown_to_rollback(&self) -> Vec<String> {
+        let known = &self.releases.commands_of_version;
+        if self.adapter.version() <= self.version() || known.is_empty() {
+            return Vec::new();
         }
-
-        // Each variant is paired with the member that lacks it.
-        let mut unknown = Vec::new();
-        for announcement in &self.releases.announcements {
-            if self.members.absent.contains(&announcement.node) {
-                continue;
-            }
-            for variant in self.names.unknown_to(&announcement.variants) {
-                unknown.push((Some(NodeId(announcement.node)), variant));
-            }
-        }
-
-        // Until the switch, a rollback can return to the previous release.
-        let is_switch_pending = self.adapter.version() > self.version();
-        if is_switch_pending {
-            for variant in self.names.unknown_to(&self.releases.variants_of_version) {
-                unknown.push((None, variant));
-            }
-        }
-
-        self.monitor.set_unknown_variants(unknown);
+        self.names.commands.iter().filter(|name| !known.contains(name)).cloned().collect()
     }
 
     /// Returns the version that each member runs and has rehearsed. A node that is still joining may never succeed, and an
@@ -174,7 +151,7 @@ impl<M: StateMachine> Replica<M> {
         self.hold(Hold { index: entry.index.0, term: entry.term.0, node, envelope, ..Hold::default() });
     }
 
-    /// Returns why the switch to `version` would fail. During a hold, it tries exactly what [`Replica::end_hold`] does.
+    /// Returns why the switch to `version` would fail. During a hold, it tries exactly what [`Replica::switch`] does.
     /// Otherwise the time comes from `envelope`.
     pub(super) fn rehearse(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String> {
         let hold = self.current_hold().filter(|hold| !hold.keeps_state);
@@ -210,15 +187,16 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Ends the hold, and switches the version if the entry asks for that and it is still possible.
-    pub(super) fn end_hold(
+    /// Ends the `hold`, and switches to `version` if that is still possible.
+    pub(super) fn switch(
         &mut self,
         index: Index,
-        EndHold { hold, switch_to }: EndHold,
+        version: u32,
+        hold: u64,
         runner: Option<&mut dyn Runner<M>>,
     ) {
         let is_offered =
-            self.offered_version().is_some_and(|offered| (self.version() + 1..=offered).contains(&switch_to));
+            self.offered_version().is_some_and(|offered| (self.version() + 1..=offered).contains(&version));
         let count = &mut self.count;
         let Some(hold) = count.hold.clone().filter(|current| current.index == hold) else { return };
         count.release();
@@ -233,12 +211,11 @@ impl<M: StateMachine> Replica<M> {
         count.obsolete = index.0;
 
         let (entry, envelope) = position_of(&hold);
-        self.migrate(index, entry, envelope, switch_to, runner);
+        self.migrate(index, entry, envelope, version, runner);
 
-        let holder = self.releases.of(hold.node).cloned();
-        self.releases.application = holder.as_ref().map(|holder| holder.application.clone());
-        self.releases.variants_of_version = holder.map(|holder| holder.variants).unwrap_or_default();
-        self.publish_variants();
+        let names = self.releases.of(hold.node).map(|holder| holder.application.clone());
+        self.releases.commands_of_version = names.clone().unwrap_or_default().commands;
+        self.releases.application = names;
 
         self.changed(index, 0);
         self.compare(index);

@@ -17,16 +17,12 @@ use super::{
     disk::{Check, Settings},
     executor::Executor,
     keys::{KeyStore, Keys},
+    recode::Recoder,
     sinks::Sinks,
 };
 use crate::{
     error::{Error, Result, Stopped},
-    format::{
-        CodecError,
-        codec::Declined,
-        envelope::Envelope,
-        names::{Names, Variant},
-    },
+    format::{CodecError, codec::Declined, envelope::Envelope, names::Application},
 };
 
 /// What differs between a state [in memory](super::memory), a state [on disk](super::disk) and a
@@ -63,8 +59,8 @@ pub trait Adapter<S: Replicate> {
     fn decode(reply: Bytes) -> Result<S::Reply>;
 
     /// Returns the names in this release's commands and state.
-    fn names() -> Names {
-        Names::default()
+    fn names() -> Application {
+        Application::default()
     }
 
     /// Names a command in a message.
@@ -72,9 +68,8 @@ pub trait Adapter<S: Replicate> {
         None
     }
 
-    fn has_variant(_command: &S::Command, _variant: &Variant) -> bool {
-        false
-    }
+    /// Checks commands between builds, unless they are those of a hand-written state machine.
+    const RECODER: Option<Recoder> = None;
 
     /// Runs `read` on the current state, at once or on another thread.
     fn begin_read<R: Send + 'static>(
@@ -127,8 +122,8 @@ pub trait Adapter<S: Replicate> {
         Ok(())
     }
 
-    /// Returns why a pending timer could not fire.
-    fn check_timers(_machine: &S::Machine) -> Result<(), String> {
+    /// Returns why a pending timer could not fire, or with `checks_values` would lose a value.
+    fn check_timers(_machine: &S::Machine, _checks_values: bool) -> Result<(), String> {
         Ok(())
     }
 
@@ -165,8 +160,13 @@ pub trait Adapter<S: Replicate> {
         Ok(Bytes::new())
     }
 
-    /// Returns whether equal states can have different hashes.
-    fn has_arbitrary_hash(_machine: &S::Machine) -> bool {
+    /// Names a field whose hash differs between equal states.
+    fn arbitrary_field(_machine: &S::Machine) -> Option<String> {
+        None
+    }
+
+    /// Returns whether the state may be hashed after the current entry, although that is no comparison.
+    fn is_cheap_to_hash(_machine: &S::Machine) -> bool {
         false
     }
 
@@ -255,6 +255,8 @@ pub enum Failure {
     Refused(String),
     /// The same, although the release has no fault.
     Declined(Declined),
+    /// It has been undone, and fails as if it had panicked. The text continues "the command".
+    Failed(String),
     /// This replica must stop, or fetch a peer's state.
     Fatal(String),
 }

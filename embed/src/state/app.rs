@@ -54,16 +54,31 @@ use crate::format::hash;
 ///
 /// | If | Then |
 /// | --- | --- |
-/// | A node's state is not the confirmed one | It saves its state as `diverged-at-INDEX.backup` in its directory, and serves nothing until it has fetched a peer's. If that happens again within 600 election timeouts (ten minutes by default), it stops with [`Stopped::Diverged`](crate::Stopped::Diverged) |
-/// | No majority agrees | The state is *disputed*. No node is [ready](crate::Node::is_ready) until one does, or you call [`Node::keep_state`](crate::Node::keep_state) |
+/// | A node's state is not the confirmed one | It saves its state as `diverged-at-INDEX.backup` in its directory, and serves nothing until it has applied its log again or fetched a peer's state. If that happens again within 600 election timeouts (ten minutes by default), it stops with [`Stopped::Diverged`](crate::Stopped::Diverged) |
+/// | No majority agrees | The state is *disputed*. Commands and reads fail with [`Error::Unavailable`](crate::Error::Unavailable) until one does, or you call [`Node::keep_state`](crate::Node::keep_state) |
 ///
 /// Until the next comparison, a node with a wrong state gives wrong answers.
+///
+/// A sole voter has no peer, so it **applies each command twice**: also to a copy that it decodes from its state, or on
+/// the same rows of its tables. If the results differ, the command fails as if it had panicked, and the error names the
+/// field. The members of a larger cluster try a few commands in this way, and report a difference in their
+/// [status](crate::Status::problems).
+///
+/// A node decodes at most 250 kB a second for this, and keeps the last copy meanwhile. A difference that it finds only at
+/// the next copy is reported, and the state stays as clients have seen it. A state of more than 4 MiB gets no copy, so try
+/// your commands on a small one, or in the simulator.
+///
+/// Events are not compared, nor is the order within a reply. Two executions can also agree by chance, as when `apply` reads
+/// the system's clock in seconds. The next start then fails, because its replay does not reproduce the state.
 ///
 /// # Panics
 ///
 /// A command that panics changes nothing on any replica. Its caller gets [`Error::Panicked`](crate::Error::Panicked), and
-/// all other commands go on after a short pause. A timer that panics is dropped. The log and the
-/// [status](crate::Status::problems) name the command's variant and the panic's location.
+/// all other commands go on after a short pause. The log and the [status](crate::Status::problems) name the command's
+/// variant and the panic's location.
+///
+/// A timer that panics is kept. It is tried again after 1 s, and then after pauses that double up to 5 minutes. The status
+/// shows it until it succeeds or is cancelled.
 ///
 /// The fix needs no new version if it only changes what happens instead of the panic. It never applies a command that has
 /// failed. Once one node has the fix, its result counts. At each such command, the other nodes stop serving until they have
@@ -79,8 +94,8 @@ use crate::format::hash;
 /// 2. Run `quorate cluster skip` with the step exactly as the message gives it, such as `1234` or `1234.0`, and restart the
 ///    nodes. If they do not run, start them once with the variable `QUORATE_SKIP=1234` instead.
 ///
-/// That entry's commands, or that one step, then fail without running. A node skips only a step at which it has died or
-/// hung, and a running member that has applied it still prevails.
+/// That entry's commands, or that one step, then fail without running, and such a timer is dropped. A node skips only
+/// a step at which it has died or hung, and a running member that has applied it still prevails.
 ///
 /// # Upgrades
 ///
@@ -184,12 +199,15 @@ use crate::format::hash;
 /// - Data is stored with field and variant names. Rename one only with `#[serde(rename)]`.
 /// - A new field of the state needs `#[serde(default)]`, and must be zero, `false`, `None` or empty until `migrate`
 ///   has run. To remove a field, empty it in `migrate`.
-/// - A command needs [`required_version`](App::required_version) if it uses a new field, a wider type, or a new variant
-///   of an enum with `#[serde(tag)]` or `#[serde(untagged)]`. Otherwise the members cannot keep each other's results.
+/// - A new command, or a new field or value of one, needs [`required_version`](App::required_version). Otherwise a rollback
+///   before the switch may not be able to read the log.
 ///
-/// The library keeps the other rules. Any other new variant is refused until all members have it, and a pending switch
-/// is done. A release does not start if
-/// it replays the log to another state, cannot read the state or a pending timer, or is another application.
+/// While the members run different executables, each result waits for a second commit. A command that one of them would
+/// misread fails with [`Error::Unavailable`](crate::Error::Unavailable). A member that is down is not asked, so it may have
+/// to be upgraded before it starts again.
+///
+/// A release does not start if it replays the log to another state,
+/// would lose a value of the state or of a pending timer, or is another application.
 ///
 /// # Rolling back
 ///
@@ -203,10 +221,14 @@ use crate::format::hash;
 ///
 /// 1. If you can, pause the commands that the releases apply differently. Otherwise those of about a second may get the
 ///    other release's result, whenever the majority or the leader changes.
-/// 2. If no node runs the bad release any more, start one with it. Only it can compute the confirmed state.
-/// 3. Restart one node after another with the previous release and
-///    [`adopt_confirmed_state`](crate::Builder::adopt_confirmed_state). The last bad node may stop by itself.
-/// 4. Turn that option off, and correct the data with a command.
+/// 2. If no node runs the bad release any more, start a majority with it. Only it can compute the confirmed state.
+/// 3. Run `quorate cluster keep-state MEMBER --rollback` for a member that runs it, or call
+///    [`Node::keep_state_for_rollback`](crate::Node::keep_state_for_rollback).
+/// 4. Stop one node after another gracefully, and start it with the previous release.
+/// 5. Correct the data with a command.
+///
+/// If no release reproduces the state, [`backup::keep_state`](crate::backup::keep_state) lets a stopped cluster go on with
+/// whatever one of its nodes computes.
 ///
 /// # Encoding
 ///
@@ -234,7 +256,7 @@ use crate::format::hash;
 ///
 /// - Each snapshot starts with a `clone`, which lives until another thread has serialized it. To make it
 ///   cheap, keep large values in an `Arc` (with serde's `rc` feature) and change them with `Arc::make_mut`,
-///   or use persistent collections. [Reading it back](crate::Builder::verify_snapshots) takes memory for a
+///   or use persistent collections. Reading it back takes memory for a
 ///   third copy. From about 16 MiB on, the followers take turns, and the leader stores one of their snapshots
 ///   instead of cloning. It still clones for a backup, a new version or a requested snapshot, or if no follower
 ///   supplies one in time.
@@ -292,8 +314,8 @@ pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// The default hashes the serialized state, with the same result on every platform and Rust release.
     ///
     /// - Order counts in tuples, arrays, slices, `Vec`, `VecDeque` and `LinkedList`. It is ignored in maps,
-    ///   sets and all other collections. If you convert a `HashMap` to a `Vec` for serialization, sort it: a node
-    ///   that finds its own hash arbitrary logs that, and accepts any state.
+    ///   sets and all other collections. If you convert a `HashMap` to a `Vec` for serialization, sort it. Otherwise
+    ///   equal states have different hashes, which fails the command on a sole voter, and is a dispute in a cluster.
     /// - A struct field that is zero, `false`, `None`, empty, or a struct or tuple of such values is ignored.
     ///   Adding one therefore keeps the hash. Put a field with any other default, such as an enum variant, in an
     ///   `Option`.

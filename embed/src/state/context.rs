@@ -2,11 +2,11 @@
 
 use std::{
     fmt,
-    sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use quorate_core::{Index, LogId};
+use ring::digest;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
@@ -14,10 +14,10 @@ use super::{
     adapter::Adapter as _,
     clock::Clock,
     replicate::Replicate,
-    timers::TimerId,
+    timers::{Timer, TimerId},
     timing::{Counters, Timing},
 };
-use crate::format::{codec::Declined, hash::scramble, write_command};
+use crate::format::{codec::Declined, envelope::RandomKey, hash::scramble, write_command};
 
 /// The time, random numbers, timers and events of a [`Service`](super::Service). Every replica gets the same values.
 ///
@@ -32,10 +32,14 @@ pub struct Context<S: Replicate> {
     pub(crate) failure: Option<String>,
     /// Why the step was undone, although the release has no fault.
     pub(crate) declined: Option<Declined>,
+    /// The error that a timer has returned, as text.
+    pub(crate) timer_error: Option<String>,
     index: Index,
     floor: Floor,
-    /// The state of a SplitMix64 generator.
+    /// A counter, of which each random number is a hash.
     pub(super) random: u64,
+    /// The key of that hash. Without one, as in a [`legacy`](crate::legacy) entry, the generator is SplitMix64.
+    pub(super) key: Option<RandomKey>,
     /// Reused for encoding scheduled commands.
     buffer: Vec<u8>,
     /// While a command may still be rolled back: the timers that it has set, and those that it has cancelled.
@@ -44,12 +48,12 @@ pub struct Context<S: Replicate> {
 
 enum TimerChange {
     Scheduled(TimerId),
-    Cancelled { id: TimerId, command: Arc<[u8]> },
+    Cancelled { id: TimerId, timer: Timer },
 }
 
 /// What a step that panics must put back, besides its timers.
 #[derive(Clone, Copy)]
-pub(super) struct Mark {
+pub(crate) struct Mark {
     random: u64,
     counters: Counters,
 }
@@ -75,6 +79,9 @@ pub(crate) struct StepContext {
     pub(crate) timers_change: u64,
     #[prost(message, optional, tag = "8")]
     pub(crate) floor: Option<Floor>,
+    /// Empty without one.
+    #[prost(bytes = "vec", tag = "9")]
+    key: Vec<u8>,
 }
 
 impl<S: Replicate> Context<S> {
@@ -86,9 +93,11 @@ impl<S: Replicate> Context<S> {
             events: Vec::new(),
             failure: None,
             declined: None,
+            timer_error: None,
             index: entry.index,
             floor,
             random,
+            key: None,
             buffer: Vec::new(),
             undo: None,
         }
@@ -112,7 +121,7 @@ impl<S: Replicate> Context<S> {
                 TimerChange::Scheduled(id) => {
                     self.timing.cancel(id);
                 }
-                TimerChange::Cancelled { id, command } => self.timing.set(id, &command),
+                TimerChange::Cancelled { id, timer } => self.timing.put_back(id, timer),
             }
         }
 
@@ -135,6 +144,7 @@ impl<S: Replicate> Context<S> {
             // `end_recorded` adds the hash after the step, which leaves the difference.
             timers_change: self.timing.hash().wrapping_neg(),
             floor: (self.floor != Floor::ZERO).then_some(self.floor),
+            key: Vec::new(),
         }
     }
 
@@ -148,6 +158,11 @@ impl<S: Replicate> Context<S> {
             {
                 record.cancelled.extend([id.due, id.number]);
             }
+        }
+
+        // Most steps draw no number.
+        if self.random != record.random {
+            record.key.extend(self.key.iter().flatten());
         }
 
         self.end(is_kept);
@@ -165,11 +180,16 @@ impl<S: Replicate> Context<S> {
         }
 
         let context = Self::new(timing, LogId::ZERO, 0, record.version, record.floor.unwrap_or_default());
-        Self { index: Index(record.index), random: record.random, ..context }
+        Self {
+            index: Index(record.index),
+            random: record.random,
+            key: record.key[..].try_into().ok(),
+            ..context
+        }
     }
 
     /// Begins a step that may panic. Its timers are tracked only if the state can roll back, instead of being rebuilt.
-    pub(super) fn mark(&mut self, can_roll_back: bool) -> Mark {
+    pub(crate) fn mark(&mut self, can_roll_back: bool) -> Mark {
         if can_roll_back {
             self.begin();
         }
@@ -177,7 +197,7 @@ impl<S: Replicate> Context<S> {
     }
 
     /// Leaves the context as if the step had been skipped.
-    pub(super) fn reset_to(&mut self, mark: Mark) {
+    pub(crate) fn reset_to(&mut self, mark: Mark) {
         self.end(false);
         self.events.clear();
         self.failure = None;
@@ -196,10 +216,16 @@ impl<S: Replicate> Context<S> {
         SystemTime::UNIX_EPOCH + self.timing.now()
     }
 
-    /// Returns 64 random bits. They can be predicted from earlier ones, so **do not use them for secrets**.
-    pub const fn random(&mut self) -> u64 {
+    /// Returns 64 bits from a cryptographic generator. Nobody can predict them without the log, which holds their key.
+    /// For a token, take two.
+    pub fn random(&mut self) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        scramble(self.random)
+        let Some(key) = self.key else { return scramble(self.random) };
+
+        let mut hash = digest::Context::new(&digest::SHA256);
+        hash.update(&key);
+        hash.update(&self.random.to_le_bytes());
+        hash.finish().as_ref().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
     }
 
     /// Returns the index of the command's log entry. It never decreases, but several commands can share one.
@@ -234,6 +260,8 @@ impl<S: Replicate> Context<S> {
     /// Timers fire in the order of their due times, before the commands that follow. If more than 1,000 are due at
     /// once, commands run in between. Pending timers are held in memory, and cost one log entry in 10 s while the
     /// cluster is idle.
+    ///
+    /// A timer that [panics](crate::App#panics) is kept, and tried again until it succeeds or is cancelled.
     ///
     /// If `command` cannot be [encoded](crate::App#encoding), the timer never fires, and the proposer of the current
     /// command gets [`Error::Reply`](crate::Error::Reply). For a timer, the [status](crate::Status::problems) reports
@@ -282,9 +310,9 @@ impl<S: Replicate> Context<S> {
 
     /// Cancels a timer. Returns `false` if it has already fired or been cancelled.
     pub fn cancel(&mut self, timer: TimerId) -> bool {
-        let Some(command) = self.timing.cancel(timer) else { return false };
+        let Some(cancelled) = self.timing.cancel(timer) else { return false };
         if let Some(undo) = &mut self.undo {
-            undo.push(TimerChange::Cancelled { id: timer, command });
+            undo.push(TimerChange::Cancelled { id: timer, timer: cancelled });
         }
         true
     }
@@ -317,5 +345,9 @@ mod tests {
     fn the_random_numbers_are_stable() {
         let mut cx = Context::<Nothing>::default();
         assert_eq!([cx.random(), cx.random()], [0xe220_a839_7b1d_cdaf, 0x6e78_9e6a_a1b9_65f4]);
+
+        // The first bytes of the SHA-256 of the key and the counter.
+        let mut cx = Context::<Nothing> { key: Some([7; 16]), ..Context::default() };
+        assert_eq!(cx.random(), 0xd855_4f28_795c_dfcc);
     }
 }

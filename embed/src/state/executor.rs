@@ -9,6 +9,8 @@ use super::{
     Floor, Typed,
     adapter::{Switch, Target},
     context::Context,
+    disk::Settings,
+    repeat::Repeater,
     run::Run,
     sinks::{ErasedSinks, Sinks},
     timing::Timing,
@@ -22,6 +24,9 @@ use crate::format::{
 /// The bytes that are reserved for each reply.
 const REPLY_CAPACITY: usize = 32;
 
+/// What sees the steps of an entry, and what executes them twice.
+type Helpers<'a, 'b, S> = (Option<&'a mut dyn Watcher<S>>, Option<&'b mut dyn Repeater<S>>);
+
 /// Everything that a state machine keeps besides the application's own state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[allow(unreachable_pub, reason = "`Replicate` needs it, but does not export it")]
@@ -29,17 +34,33 @@ pub struct Executor {
     pub(crate) timing: Timing,
     pub(crate) version: u32,
     pub(crate) floor: Floor,
+    drops_failed_timers: bool,
+    hashes_outcomes: bool,
     /// Why the replica must stop.
     pub(crate) error: Option<String>,
     sinks: ErasedSinks,
 }
 
 impl Executor {
-    pub(crate) const NEW: Self =
-        Self { timing: Timing::NEW, version: 1, floor: Floor::ZERO, error: None, sinks: ErasedSinks::EMPTY };
+    pub(crate) const NEW: Self = Self {
+        timing: Timing::NEW,
+        version: 1,
+        floor: Floor::ZERO,
+        drops_failed_timers: false,
+        hashes_outcomes: false,
+        error: None,
+        sinks: ErasedSinks::EMPTY,
+    };
 
     pub(crate) fn connect<S: Typed>(&mut self, sinks: Sinks<S>) {
         self.sinks = ErasedSinks::new(sinks);
+    }
+
+    pub(super) const fn configure(&mut self, settings: Settings) {
+        self.version = settings.version;
+        self.floor = settings.floor;
+        self.drops_failed_timers = settings.drops_failed_timers;
+        self.hashes_outcomes = settings.hashes_outcomes;
     }
 
     /// Applies an entry. Its reply is complete only if `is_heard`.
@@ -59,6 +80,17 @@ impl Executor {
         is_heard: bool,
         watcher: Option<&mut dyn Watcher<S>>,
     ) -> Bytes {
+        self.execute_with::<S>(state, entry, is_heard, watcher, None)
+    }
+
+    pub(super) fn execute_with<S: Typed>(
+        &mut self,
+        state: &mut Target<S>,
+        entry: &Entry,
+        is_heard: bool,
+        watcher: Option<&mut dyn Watcher<S>>,
+        repeater: Option<&mut dyn Repeater<S>>,
+    ) -> Bytes {
         let (envelope, contents) = Envelope::open(&entry.payload);
 
         // A fenced command is only applied in the term of the leader that proposed it (decision 43).
@@ -68,7 +100,7 @@ impl Executor {
         }
 
         let is_tick = envelope.is_some() && contents.is_empty();
-        self.run::<S, _>(state, entry.id, entry.id.index, envelope, watcher, |run| {
+        self.run::<S, _>(state, entry.id, entry.id.index, envelope, (watcher, repeater), |run| {
             // Only an entry with an envelope advances the clock.
             if envelope.is_some() {
                 run.fire_timers();
@@ -86,7 +118,7 @@ impl Executor {
         watcher: Option<&mut dyn Watcher<S>>,
     ) {
         let Switch { entry, envelope, versions, applied_at, fires_timers } = switch;
-        self.run::<S, _>(state, entry, applied_at, envelope, watcher, |run| {
+        self.run::<S, _>(state, entry, applied_at, envelope, (watcher, None), |run| {
             if fires_timers && envelope.is_some() {
                 run.fire_timers();
             }
@@ -123,13 +155,14 @@ impl Executor {
         entry: LogId,
         applied_at: Index,
         envelope: Option<Envelope>,
-        watcher: Option<&mut dyn Watcher<S>>,
+        (watcher, repeater): Helpers<'_, '_, S>,
         steps: impl FnOnce(&mut Run<'_, S>) -> T,
     ) -> T {
         // The context owns the clock and the timers while the steps run.
         let timing = mem::replace(&mut self.timing, Timing::NEW);
         let seed = envelope.map_or(0, |envelope| envelope.seed);
-        let cx = Context::new(timing, entry, seed, self.version, self.floor);
+        let mut cx = Context::new(timing, entry, seed, self.version, self.floor);
+        cx.key = envelope.and_then(|envelope| envelope.key);
         let _in_step = self.floor.enter();
 
         let sinks = self.sinks.get::<S>();
@@ -147,6 +180,9 @@ impl Executor {
             sinks,
             monitor,
             watcher,
+            repeater: repeater.map(|repeater| repeater as &mut dyn Repeater<S>),
+            drops_failed_timers: self.drops_failed_timers,
+            outcome: self.hashes_outcomes.then_some(0),
         };
 
         if let Some(envelope) = envelope {
@@ -158,6 +194,7 @@ impl Executor {
         self.timing = run.cx.timing;
         if let Some(sinks) = sinks {
             let is_idle_tick = run.steps == 0;
+            sinks.monitor.failures.set_outcome(run.outcome.unwrap_or(0));
             sinks.monitor.failures.set_running(None);
             sinks.monitor.stopwatch.follow(&self.timing, is_idle_tick);
         }

@@ -1,4 +1,4 @@
-//! [`Failures`]: the steps that fail on this node, and those that it must skip (decision 53). None of it is replicated.
+//! [`Failures`]: the steps that fail on this node, and those that it must skip (decision 67). None of it is replicated.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -18,7 +18,7 @@ use super::monitor::Flag;
 use crate::{
     confirm::{Failure, Step},
     env::replay_note::{Place, ReplayNote},
-    error::Stopped,
+    error::{ROLL_BACK, Stopped},
 };
 
 /// How many explanations are kept for the callers of failed commands.
@@ -34,8 +34,6 @@ const LOG_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct Failures {
     /// Whether a step may fail. Without a replica, and in [`legacy`](crate::legacy) entries, it stops the state machine.
     pub(crate) are_allowed: Flag,
-    /// Steps are skipped as usual, but one that this node cannot apply stops it.
-    pub(crate) stop_at_panic: Flag,
     /// The replica shows nothing, because a failure awaits its verdict.
     pub(crate) are_undecided: Flag,
     /// A step has left a state in memory half changed.
@@ -46,6 +44,8 @@ pub(crate) struct Failures {
 
     // Every entry needs these, so they do without a lock.
     has_new: Flag,
+    /// The sum of the hashes of the steps that have succeeded in the current entry, on a sole voter.
+    outcome: AtomicU64,
     /// The last entry with a step to skip.
     last_skip: AtomicU64,
     /// The entry that is being applied, or 0.
@@ -63,10 +63,10 @@ struct Lists {
     by_operator: BTreeMap<Place, OperatorSkip>,
     /// The last step that has failed in this run. All earlier ones have run before.
     last_failed: Option<Step>,
-    /// The steps that fail in every replay, each with its [build](Failure::build).
-    skips: BTreeMap<Step, u64>,
+    /// The steps that fail in every replay.
+    skips: BTreeMap<Step, Failure>,
     /// The steps that have failed in the current entry.
-    new: BTreeMap<Step, u64>,
+    new: BTreeMap<Step, Failure>,
     /// The first undecided step, if its verdict takes long.
     overdue: Option<Step>,
     /// The last steps that have had no effect here, whatever their verdict.
@@ -92,7 +92,7 @@ impl Failures {
 
     /// Drops each of `places` without a try if it is among the `suspects`, and otherwise if it fails here.
     pub(crate) fn set_operators_skips(&self, places: &BTreeSet<Place>, suspects: &BTreeSet<Place>) {
-        // A node skips only a step that it has named itself, so that a wrong number loses nothing (decision 53).
+        // A node skips only a step that it has named itself, so that a wrong number loses nothing (decision 67).
         let with_treatment = |place: &Place| {
             let is_suspect = suspects.contains(place);
             (*place, if is_suspect { OperatorSkip::Always } else { OperatorSkip::IfItFails })
@@ -146,22 +146,31 @@ impl Failures {
         (index > 0).then_some(Place { index, position })
     }
 
-    /// Returns whether `step`, which is at `place`, must not run. It then counts as failed.
-    pub(super) fn skips(&self, step: Step, place: Place) -> bool {
-        if step.index > self.last_index() {
-            return false;
+    pub(super) fn set_outcome(&self, sum: u64) {
+        self.outcome.store(sum, Relaxed);
+    }
+
+    pub(crate) fn take_outcome(&self) -> u64 {
+        self.outcome.swap(0, Relaxed)
+    }
+
+    /// Returns a failure if `step`, which is at `place`, must not run.
+    pub(super) fn skips(&self, step: Step, place: Place) -> Option<Failure> {
+        if step.index > self.last_skip.load(Relaxed) {
+            return None;
         }
 
         let mut lists = self.lists();
-        if lists.operator_skip(step, place) == Some(OperatorSkip::Always) {
+        let failure = if lists.operator_skip(step, place) == Some(OperatorSkip::Always) {
             lists.explain(step, format!("the step at index {place} was skipped, as `QUORATE_SKIP` says"));
-            self.add(&mut lists, step, Failure::EVERY_BUILD);
-            return true;
-        }
 
-        let Some(&build) = lists.skips.get(&step) else { return false };
-        self.add(&mut lists, step, build);
-        true
+            // The next attempt of a timer would end the process again.
+            Failure { step, build: Failure::EVERY_BUILD, is_dropped: place.position.is_some() }
+        } else {
+            *lists.skips.get(&step)?
+        };
+        self.add(&mut lists, failure);
+        Some(failure)
     }
 
     /// Records that `step`, which is at `place`, has failed on this build.
@@ -177,21 +186,22 @@ impl Failures {
         }
         lists.last_failed = Some(step);
 
-        // The operator's skip is a vote for every build (decision 53).
+        // The operator's skip is a vote for every build (decision 67).
         let is_named_by_operator = lists.operator_skip(step, place).is_some();
         let build = if is_named_by_operator { Failure::EVERY_BUILD } else { lists.build };
-        lists.skips.insert(step, build);
+        let failure = Failure { step, build, is_dropped: false };
+        lists.skips.insert(step, failure);
         self.last_skip.fetch_max(step.index, Relaxed);
 
         lists.explain(step, explanation);
-        self.add(&mut lists, step, build);
+        self.add(&mut lists, failure);
         Ok(())
     }
 
-    /// Counts `step` as failed in the current entry. It is undecided until its verdict.
-    fn add(&self, lists: &mut Lists, step: Step, build: u64) {
-        lists.new.insert(step, build);
-        lists.recent.insert(step);
+    /// Counts a step as failed in the current entry. It is undecided until its verdict.
+    fn add(&self, lists: &mut Lists, failure: Failure) {
+        lists.new.insert(failure.step, failure);
+        lists.recent.insert(failure.step);
         if lists.recent.len() > RECENT_STEPS {
             lists.recent.pop_first();
         }
@@ -207,26 +217,21 @@ impl Failures {
     /// Returns whether a step of this run, and not of the past, has failed in the current entry.
     pub(super) fn has_new_on_this_build(&self) -> bool {
         let lists = self.lists();
-        lists.new.values().any(|build| *build == lists.build)
+        lists.new.values().any(|failure| failure.build == lists.build)
     }
 
     /// Returns whether a step of the entry at `index` has failed in this run.
     pub(super) fn has_failed_at(&self, index: u64) -> bool {
-        if index > self.last_index() {
+        if index > self.last_skip.load(Relaxed) {
             return false;
         }
 
         let lists = self.lists();
         let steps = Step { index, position: 0 }..=Step { index, position: u32::MAX };
-        lists.skips.range(steps).any(|(_, build)| *build == lists.build)
+        lists.skips.range(steps).any(|(_, failure)| failure.build == lists.build)
     }
 
     // ---- for the replica and the node ----
-
-    /// Returns the last entry in which a step has failed or is to be skipped, or 0.
-    pub(crate) fn last_index(&self) -> u64 {
-        self.last_skip.load(Relaxed)
-    }
 
     /// Returns the steps of the entries `first..=last` that have had no effect here.
     pub(crate) fn recent(&self, first: u64, last: u64) -> Vec<Step> {
@@ -243,17 +248,17 @@ impl Failures {
 
         let mut lists = self.lists();
         let new = mem::take(&mut lists.new);
-        new.into_iter().map(|(step, build)| Failure { step, build }).collect()
+        new.into_values().collect()
     }
 
-    /// Skips `steps` from now on, because of a verdict. One that `is_certain` replaces this node's own findings.
-    pub(crate) fn skip(&self, steps: &[Step], is_certain: bool) {
+    /// Skips the steps of a verdict from now on. One that `is_certain` replaces this node's own findings.
+    pub(crate) fn skip(&self, failures: impl Iterator<Item = Failure>, is_certain: bool) {
         let mut lists = self.lists();
-        for step in steps {
-            if is_certain || !lists.skips.contains_key(step) {
-                lists.skips.insert(*step, Failure::NO_BUILD);
+        for failure in failures {
+            if is_certain || !lists.skips.contains_key(&failure.step) {
+                lists.skips.insert(failure.step, failure);
             }
-            self.last_skip.fetch_max(step.index, Relaxed);
+            self.last_skip.fetch_max(failure.step.index, Relaxed);
         }
     }
 
@@ -268,7 +273,7 @@ impl Failures {
     /// Lets the steps run again that have no verdict, because they have failed on another state.
     pub(crate) fn forget_undecided(&self) {
         let mut lists = self.lists();
-        lists.skips.retain(|_, build| *build == Failure::NO_BUILD);
+        lists.skips.retain(|_, failure| failure.build == Failure::NO_BUILD);
         lists.last_failed = None;
     }
 
@@ -281,6 +286,21 @@ impl Failures {
     pub(crate) fn explanation(&self, step: Step) -> Option<String> {
         let lists = self.lists();
         lists.explanations.iter().find(|(known, _)| *known == step).map(|(_, text)| text.clone())
+    }
+
+    /// Like [`Failures::explanation`], with a general text if there is none.
+    pub(crate) fn explain(&self, step: Step) -> String {
+        let general = || format!("a step at index {} has failed; the members' logs say why", step.index);
+        self.explanation(step).unwrap_or_else(general)
+    }
+
+    /// Returns why a starting node stops at which `step` has failed, although its result may have been shown.
+    pub(crate) fn applied_elsewhere(&self, step: Step) -> Stopped {
+        let why = format!(
+            "{}, but the cluster has applied that step. Run the release that has, without `QUORATE_SKIP`. {ROLL_BACK}",
+            self.explain(step)
+        );
+        Stopped::Incompatible { why }
     }
 
     fn lists(&self) -> MutexGuard<'_, Lists> {

@@ -9,6 +9,8 @@
 //! | `once`, `keys` | Apply a command with an idempotency key, and remember the keys |
 //! | `outbox` | Holds the items that await their delivery |
 //! | `failures` | Keeps track of the steps that fail |
+//! | `repeat` | Compares a step with its second execution |
+//! | `recode` | Tells whether another build reads a command alike |
 //! | `rehearsal` | Tries a migration on a copy of the state |
 //! | `context`, `timing`, `clock`, `timers` | The time, random numbers and timers that a command sees |
 //! | `watcher` | Shows each step to a replay |
@@ -30,7 +32,9 @@ mod monitor;
 mod once;
 mod outbox;
 mod plain;
+pub(crate) mod recode;
 mod rehearsal;
+pub(crate) mod repeat;
 mod replicate;
 mod run;
 mod service;
@@ -56,6 +60,7 @@ pub(crate) use once::MAX_REPLY_BYTES;
 pub(crate) use outbox::Extent;
 pub use outbox::{Outbox, Pending};
 pub use plain::Plain;
+pub(crate) use repeat::Repeat;
 pub use replicate::{Replicate, Typed};
 pub use service::Service;
 pub use timers::TimerId;

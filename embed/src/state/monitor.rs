@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{Frozen, Index, NodeId};
+use quorate_core::{Frozen, Index};
 use quorate_runtime_tokio::InitialState;
 use tokio::sync::{Notify, futures::Notified};
 
@@ -20,7 +20,7 @@ use super::{disk::Usage, failures::Failures, stopwatch::Stopwatch};
 use crate::{
     confirm::{Cause, Standing},
     error::Stopped,
-    format::{hash::StateHash, names::Variant},
+    format::hash::StateHash,
     problem::Problems,
 };
 
@@ -28,7 +28,7 @@ use crate::{
 pub(crate) struct Monitor {
     /// The version of the application's state.
     version: AtomicU32,
-    /// The replay has yet to reach its [recorded hash](crate::legacy::RecordedHash).
+    /// The replay has yet to reach its [record](crate::confirm::Record).
     replaying: AtomicBool,
     hashed: Mutex<Hashed>,
     fault: OnceLock<Stopped>,
@@ -51,17 +51,24 @@ pub(crate) struct Monitor {
     chosen_at: AtomicU64,
     /// The last entry that may have changed the application's state.
     changed_at: AtomicU64,
-    /// The variants that some member cannot decode, each with such a member, or with `None` for the release before a
-    /// pending switch.
-    unknown_variants: Mutex<Vec<(Option<NodeId>, Variant)>>,
+    /// The commands that the release before a pending switch lacks.
+    unknown_to_rollback: Mutex<Vec<String>>,
+    /// The operator keeps whatever state this start computes, and the cluster has yet to confirm that.
+    pub(crate) is_accepting: Flag,
+    /// How often a sole voter has found that a replay may not reproduce its state.
+    unreproducible: AtomicU64,
+    /// How often the state could not be copied, because a step awaited its verdict.
+    pub(crate) postponed_copies: AtomicU64,
 
     // Every command or read needs one of these, so they do without a lock.
     /// The replica has departed from the confirmed state, and must not show its own.
     pub(crate) is_withdrawn: Flag,
     pub(crate) is_held: Flag,
+    /// This node does not run a shared build, so it shows only steps that are settled.
+    pub(crate) holds_results: Flag,
     /// So much is unconfirmed that the log, which cannot be compacted, must not grow further.
     pub(crate) is_full: Flag,
-    pub(crate) has_unknown_variants: Flag,
+    pub(crate) has_unknown_commands: Flag,
     /// The tables are damaged, and must be replaced by a peer's.
     pub(crate) is_damaged: Flag,
     /// The tables are damaged only in pages that no command has needed, so they still serve.
@@ -119,6 +126,8 @@ impl Flag {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Hashed {
     pub(crate) took: Duration,
+    /// The application wants no comparison.
+    pub(crate) is_off: bool,
     /// The hash of the comparison at this index, until the runtime has asked for it too.
     pub(crate) compared: Option<(Index, Option<StateHash>)>,
 }
@@ -192,13 +201,22 @@ impl Monitor {
         self.changed_at.store(index, Release);
     }
 
-    pub(crate) fn unknown_variants(&self) -> Vec<(Option<NodeId>, Variant)> {
-        self.unknown_variants.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn is_unknown_to_rollback(&self, command: &str) -> bool {
+        self.unknown_to_rollback.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|it| it == command)
     }
 
-    pub(crate) fn set_unknown_variants(&self, variants: Vec<(Option<NodeId>, Variant)>) {
-        self.has_unknown_variants.set(!variants.is_empty());
-        *self.unknown_variants.lock().unwrap_or_else(PoisonError::into_inner) = variants;
+    pub(crate) fn set_unknown_to_rollback(&self, commands: Vec<String>) {
+        self.has_unknown_commands.set(!commands.is_empty());
+        *self.unknown_to_rollback.lock().unwrap_or_else(PoisonError::into_inner) = commands;
+    }
+
+    /// Has the node write a snapshot, so that no start needs to replay the steps so far.
+    pub(super) fn note_unreproducible(&self) {
+        self.unreproducible.fetch_add(1, Release);
+    }
+
+    pub(crate) fn unreproducible(&self) -> u64 {
+        self.unreproducible.load(Acquire)
     }
 
     pub(crate) fn usage(&self) -> Usage {

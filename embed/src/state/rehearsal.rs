@@ -1,4 +1,4 @@
-//! Tries what a release would do to a state, before it does (decision 52).
+//! Tries what a release would do to a state, before it does (decision 67).
 
 use super::{
     Switch, Timing, Typed,
@@ -6,7 +6,7 @@ use super::{
     executor::Executor,
 };
 use crate::{
-    format::{codec, values::has_lost_values},
+    format::{codec, values::lost_in},
     problem::catch,
 };
 
@@ -53,12 +53,11 @@ pub(super) fn check_timers<S: Typed>(timing: &Timing, check_values: bool) -> Res
         let command: S::Command = codec::decode(stored)
             .map_err(|error| format!("it cannot decode the command of a pending timer ({error})"))?;
 
-        let loses_value =
-            check_values && codec::encode(&command).is_ok_and(|again| has_lost_values(stored, &again));
-        if loses_value {
-            return Err(
-                "the command of a pending timer loses a value, because a field was renamed or removed".into(),
-            );
+        if check_values && let Some(path) = lost_in(&command, stored) {
+            return Err(format!(
+                "the command of a pending timer would lose {}. Keep its stored name with `#[serde(rename)]`",
+                codec::subject(&codec::printable(path))
+            ));
         }
     }
     Ok(())

@@ -9,14 +9,14 @@ use super::{
     Monitor, Typed,
     adapter::{Adapter as _, Failure, Target},
     context::{Context, Mark},
+    repeat::{Repeater, hash_reply},
     sinks::{Cause, Effect, Inputs, Sinks},
     watcher::{Finished, Input, Watcher},
 };
 use crate::{
     confirm::Step,
     env::replay_note::Place,
-    error::ROLL_BACK,
-    format::{CodecError, codec, keyed},
+    format::{codec, hash::mix, keyed},
     problem::{Panic, Problem, ProblemKind, catch},
 };
 
@@ -43,6 +43,11 @@ pub(super) struct Run<'a, S: Typed> {
     /// The node's monitor, if steps may [fail](super::failures).
     pub(super) monitor: Option<&'a Monitor>,
     pub(super) watcher: Option<&'a mut dyn Watcher<S>>,
+    pub(super) repeater: Option<&'a mut dyn Repeater<S>>,
+    /// See [`Settings::drops_failed_timers`](super::disk::Settings::drops_failed_timers).
+    pub(super) drops_failed_timers: bool,
+    /// The sum of the hashes of the steps that have succeeded, if the node needs it.
+    pub(super) outcome: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,25 +59,45 @@ enum Kind {
 enum Outcome<R> {
     /// The step has run. Without a reply, it was refused or the replica must stop.
     Ran(Option<R>),
-    /// The step has panicked, could not be decoded, or was skipped (decision 53).
-    Failed(Step),
+    /// The step has panicked, could not be decoded, or was skipped (decision 67).
+    Failed { step: Step, is_dropped: bool },
 }
 
 impl<'a, S: Typed> Run<'a, S> {
     /// Fires the timers that are due. Those that they schedule wait for the next entry.
     pub(super) fn fire_timers(&mut self) {
+        let mut has_failed = false;
         for id in self.cx.timing.due(TIMERS_PER_ENTRY) {
+            // The rest wait, so that commands and reads run between two failures. They still count as steps, because
+            // replicas name a command by its position even if they disagree about a timer.
+            if has_failed {
+                self.steps += 1;
+                continue;
+            }
+
             // An earlier timer may have cancelled this one.
-            let Some(command) = self.cx.timing.cancel(id) else { continue };
+            let Some(timer) = self.cx.timing.cancel(id) else { continue };
             self.set_running(Some(self.steps));
 
-            let Outcome::Ran(reply) = self.step(&command, Kind::Timer) else { continue };
+            let reply = match self.step(&timer.command, Kind::Timer) {
+                Outcome::Ran(reply) => reply,
+                Outcome::Failed { is_dropped, .. } => {
+                    has_failed = !self.drops_failed_timers;
+                    if has_failed && !is_dropped {
+                        self.cx.timing.retry_later(id, timer);
+                    }
+                    continue;
+                }
+            };
 
             // A timer has no caller that could be told of a failure.
             let failure = self.finish_step(reply.as_ref());
             let declined = self.cx.declined.take().map(|declined| declined.to_string());
             if let Some(failure) = failure.or(declined) {
                 self.report_timer_failure(&failure);
+            }
+            if let Some(error) = self.cx.timer_error.take() {
+                self.report_timer_error(&error);
             }
 
             survive("dropping a reply", || drop(reply));
@@ -91,7 +116,7 @@ impl<'a, S: Typed> Run<'a, S> {
     pub(super) fn run_command(&mut self, command: &[u8], out: Option<&mut Vec<u8>>) {
         let reply = match self.step(command, Kind::Command) {
             Outcome::Ran(reply) => reply,
-            Outcome::Failed(step) => {
+            Outcome::Failed { step, .. } => {
                 if let Some(out) = out {
                     codec::write_failed_step(step.index, step.position, out);
                 }
@@ -163,7 +188,7 @@ impl<'a, S: Typed> Run<'a, S> {
 
         // An earlier step has left the state half changed. Nothing more runs on it until it has been restored.
         if self.monitor.is_some_and(|monitor| monitor.failures.is_state_broken.get()) {
-            return Outcome::Failed(step);
+            return Outcome::Failed { step, is_dropped: false };
         }
 
         let is_timer = kind == Kind::Timer;
@@ -173,20 +198,20 @@ impl<'a, S: Typed> Run<'a, S> {
         }
 
         let place = Place { index: step.index, position: is_timer.then_some(step.position) };
-        if let Some(monitor) = self.monitor {
-            let is_skipped = monitor.failures.skips(step, place);
-            if is_skipped {
-                self.notify_watcher(None, Some(SKIPPED));
-                return Outcome::Failed(step);
-            }
+        if let Some(skipped) = self.monitor.and_then(|monitor| monitor.failures.skips(step, place)) {
+            self.notify_watcher(None, Some(SKIPPED));
+            return Outcome::Failed { step, is_dropped: skipped.is_dropped };
         }
 
         S::PrivateAdapter::begin_step(self.state, encoded, is_timer);
-        let Some(monitor) = self.monitor_if_steps_may_fail() else {
+        let Some(monitor) = self.monitor else {
             let reply = match codec::decode(encoded) {
-                Ok(command) => self.apply(command, kind),
+                Ok(command) => {
+                    let result = self.apply(command, encoded, kind);
+                    self.record_error(result)
+                }
                 Err(error) => {
-                    self.stop_for_undecodable(kind, &error);
+                    *self.error = Some(undecodable(kind, self.entry.index, &error));
                     None
                 }
             };
@@ -197,12 +222,18 @@ impl<'a, S: Typed> Run<'a, S> {
         let why = match catch(|| codec::decode(encoded)) {
             Ok(Ok(command)) => {
                 let mark = self.cx.mark(S::PrivateAdapter::KIND.is_on_disk());
-                match catch(|| self.apply(command, kind)) {
-                    Ok(reply) => {
+                match catch(|| self.apply(command, encoded, kind)) {
+                    Ok(Err(Failure::Failed(why))) => {
+                        self.cx.reset_to(mark);
+                        describe::<S>(encoded, place, &why)
+                    }
+                    Ok(result) => {
                         self.cx.end(true);
+                        let reply = self.record_error(result);
+                        self.add_outcome(step, reply.as_ref());
                         return Outcome::Ran(reply);
                     }
-                    Err(panic) => self.undo(monitor, encoded, place, mark, panic),
+                    Err(panic) => describe::<S>(encoded, place, &self.undo(monitor, mark, panic)),
                 }
             }
             Ok(Err(error)) => undecodable(kind, self.applied_at, &error),
@@ -210,7 +241,14 @@ impl<'a, S: Typed> Run<'a, S> {
         };
 
         self.report_failed_step(monitor, kind, step, place, why);
-        Outcome::Failed(step)
+        Outcome::Failed { step, is_dropped: false }
+    }
+
+    fn add_outcome(&mut self, step: Step, reply: Option<&S::Reply>) {
+        if let Some(sum) = &mut self.outcome {
+            let place = mix(step.index, step.position.into());
+            *sum = sum.wrapping_add(mix(place, reply.map_or(0, hash_reply)));
+        }
     }
 
     /// Shows a failed step in the status, and records it for the node's vote.
@@ -218,7 +256,7 @@ impl<'a, S: Typed> Run<'a, S> {
         let advice = match kind {
             Kind::Command => "It had no effect, unless another member could apply it. Correct the release",
             Kind::Timer => {
-                "It was dropped, unless another member could apply it. Correct the release, and schedule it again"
+                "It is tried again later, unless another member could apply it. Correct the release"
             }
         };
         monitor.problems.note("step", Problem::new(ProblemKind::Application, &why, advice));
@@ -229,42 +267,34 @@ impl<'a, S: Typed> Run<'a, S> {
         }
     }
 
-    /// Returns the monitor, if a step that goes wrong here fails instead of stopping the node.
-    fn monitor_if_steps_may_fail(&self) -> Option<&'a Monitor> {
-        self.monitor.filter(|monitor| !monitor.failures.stop_at_panic.get())
-    }
-
-    fn apply(&mut self, command: S::Command, kind: Kind) -> Option<S::Reply> {
+    fn apply(&mut self, command: S::Command, encoded: &[u8], kind: Kind) -> Result<S::Reply, Failure> {
         let cause = match kind {
             Kind::Command => Cause::Command(&command),
             Kind::Timer => Cause::Timer(&command),
         };
         self.notify_observer(cause);
 
-        let result = S::PrivateAdapter::apply(self.state, command, &mut self.cx);
-        self.record_error(result)
+        match &mut self.repeater {
+            Some(repeater) => repeater.apply(self.state, command, encoded, &mut self.cx),
+            None => S::PrivateAdapter::apply(self.state, command, &mut self.cx),
+        }
     }
 
-    /// Undoes a step that has panicked, or leaves that to the state machine. Returns a description.
+    /// Undoes a step that has panicked, or leaves that to the state machine. Returns what has happened.
     #[cold]
-    fn undo(&mut self, monitor: &Monitor, encoded: &[u8], place: Place, mark: Mark, panic: Panic) -> String {
+    fn undo(&mut self, monitor: &Monitor, mark: Mark, panic: Panic) -> String {
         self.cx.reset_to(mark);
 
         let result = S::PrivateAdapter::roll_back(self.state);
         let is_rolled_back = self.record_error(result);
         if is_rolled_back == Some(false) {
-            // Only a state in memory can be rebuilt from a clone or a snapshot (decision 53).
+            // Only a state in memory can be rebuilt from a clone or a snapshot.
             if S::PrivateAdapter::KIND.is_on_disk() {
                 panic.resume();
             }
             monitor.failures.is_state_broken.set(true);
         }
-
-        // The step has consumed the command, so it is decoded again for its name.
-        let variant = catch(|| S::PrivateAdapter::variant_of(&codec::decode(encoded).ok()?));
-        let variant = variant.ok().flatten().map(|name| format!(" `{name}`")).unwrap_or_default();
-        let noun = if place.position.is_some() { "timer" } else { "command" };
-        format!("the {noun}{variant} at index {} {panic}", place.index)
+        panic.to_string()
     }
 
     /// Returns the value of `result`, or records why it has none.
@@ -273,6 +303,9 @@ impl<'a, S: Typed> Run<'a, S> {
             Ok(value) => return Some(value),
             Err(Failure::Refused(why)) => self.cx.failure = Some(why),
             Err(Failure::Declined(declined)) => self.cx.declined = Some(declined),
+            Err(Failure::Failed(why)) => {
+                *self.error = Some(format!("a step at index {} {why}", self.applied_at));
+            }
             Err(Failure::Fatal(why)) => *self.error = Some(why),
         }
         None
@@ -353,7 +386,7 @@ impl<'a, S: Typed> Run<'a, S> {
 
     /// Reports what a timer could not write or schedule. Every replica has the same result, so the cluster can go on.
     fn report_timer_failure(&mut self, failure: &str) {
-        let Some(monitor) = self.monitor_if_steps_may_fail() else {
+        let Some(monitor) = self.monitor else {
             self.stop_for_unheard(failure);
             return;
         };
@@ -363,17 +396,30 @@ impl<'a, S: Typed> Run<'a, S> {
         monitor.problems.note("timer", Problem::new(ProblemKind::Application, what, advice));
     }
 
+    /// Shows the error that a timer has returned, which no caller hears.
+    fn report_timer_error(&self, error: &str) {
+        let Some(monitor) = self.monitor else { return };
+        let what = format!("a timer at index {} has returned the error {error}", self.entry.index);
+        let advice = "It had no effect, and does not fire again. If that is intended, return `Ok` there";
+        monitor.problems.note("timer error", Problem::new(ProblemKind::Application, what, advice));
+    }
+
     fn stop_for_unheard(&mut self, failure: &str) {
         *self.error = Some(format!(
             "in a timer or migration at index {}, {failure}; correct the application, then restart this node",
             self.entry.index
         ));
     }
+}
 
-    fn stop_for_undecodable(&mut self, kind: Kind, error: &CodecError) {
-        let why = undecodable(kind, self.entry.index, error);
-        *self.error = Some(format!("{why}. {ROLL_BACK}"));
-    }
+/// Names a step, and says `what` has happened to it.
+#[cold]
+fn describe<S: Typed>(encoded: &[u8], place: Place, what: &str) -> String {
+    // The step has consumed the command, so it is decoded again for its name.
+    let variant = catch(|| S::PrivateAdapter::variant_of(&codec::decode(encoded).ok()?));
+    let variant = variant.ok().flatten().map(|name| format!(" `{name}`")).unwrap_or_default();
+    let noun = if place.position.is_some() { "timer" } else { "command" };
+    format!("the {noun}{variant} at index {} {what}", place.index)
 }
 
 fn undecodable(kind: Kind, index: Index, error: &dyn Display) -> String {

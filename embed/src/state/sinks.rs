@@ -28,7 +28,7 @@ pub(crate) struct Sinks<S: Replicate> {
 struct Outbox<E> {
     /// The last step with events. Those of a replay have been published before.
     last: Step,
-    /// The events that follow an undecided failure.
+    /// The events of the steps that may not be shown yet.
     held: VecDeque<(Step, E)>,
 }
 
@@ -55,8 +55,7 @@ impl<S: Replicate> Sinks<S> {
         }
         outbox.last = step;
 
-        // Nothing that follows a failed step is shown before its verdict (decision 53).
-        if self.monitor.failures.are_undecided.get() {
+        if self.monitor.failures.are_undecided.get() || self.monitor.holds_results.get() {
             outbox.held.extend(events.map(|event| (step, event)));
         } else {
             for event in events {
@@ -65,10 +64,10 @@ impl<S: Replicate> Sinks<S> {
         }
     }
 
-    /// Sends the held events that precede the first step that is still `undecided`.
-    pub(crate) fn release(&self, undecided: Option<Step>) {
+    /// Sends the held events, up to the first step that may not be shown.
+    pub(crate) fn release(&self, may_show: &dyn Fn(Step) -> bool) {
         let mut outbox = self.outbox();
-        let decided = outbox.held.partition_point(|(step, _)| undecided.is_none_or(|first| *step < first));
+        let decided = outbox.held.partition_point(|(step, _)| may_show(*step));
         for (step, event) in outbox.held.drain(..decided) {
             self.send(step, event);
         }

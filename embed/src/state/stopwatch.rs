@@ -35,6 +35,7 @@ struct State {
     next_tick: Option<Instant>,
     has_calendar_timers: bool,
     pending_timers: usize,
+    failed_timers: usize,
     /// The number of applied ticks that fired no timer.
     idle_ticks: u64,
 }
@@ -49,6 +50,7 @@ impl Default for Stopwatch {
             next_tick: None,
             has_calendar_timers: false,
             pending_timers: 0,
+            failed_timers: 0,
             idle_ticks: 0,
         };
         Self { origin, state: Mutex::new(state), earlier: Notify::new() }
@@ -68,6 +70,7 @@ impl Stopwatch {
         }
         state.idle_ticks += u64::from(is_idle_tick);
         state.pending_timers = timing.pending_timers();
+        state.failed_timers = timing.failed_timers();
 
         let before = state.next_tick;
         let had_calendar_timers = state.has_calendar_timers;
@@ -123,6 +126,11 @@ impl Stopwatch {
 
     pub(crate) fn pending_timers(&self) -> usize {
         self.lock().pending_timers
+    }
+
+    /// Returns how many of them have failed, and wait for their next attempt.
+    pub(crate) fn failed_timers(&self) -> usize {
+        self.lock().failed_timers
     }
 
     pub(crate) fn idle_ticks(&self) -> u64 {

@@ -1,6 +1,9 @@
 //! The pending timers.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +35,49 @@ impl TimerId {
 
     const fn hash(self) -> u64 {
         scramble(self.due ^ scramble(self.number))
+    }
+}
+
+/// A pending timer.
+pub(crate) struct Timer {
+    pub(super) command: Arc<[u8]>,
+    /// `None` unless it has failed.
+    pub(super) retry: Option<Retry>,
+}
+
+/// When a timer that has failed is tried again. The tags are part of the snapshot format.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(super) struct Retry {
+    /// The clock's elapsed time.
+    #[prost(uint64, tag = "1")]
+    pub(super) at: u64,
+    #[prost(uint32, tag = "2")]
+    pub(super) failures: u32,
+}
+
+/// The timers that have failed. They keep their ids, so that they can still be cancelled.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Failed {
+    pub(super) timers: Timers,
+    pub(super) retries: BTreeMap<TimerId, Retry>,
+    /// The time of each one's next attempt.
+    pub(super) order: BTreeSet<(u64, TimerId)>,
+}
+
+impl Failed {
+    pub(super) const NONE: Self =
+        Self { timers: Timers::NONE, retries: BTreeMap::new(), order: BTreeSet::new() };
+
+    pub(super) fn insert(&mut self, id: TimerId, command: Arc<[u8]>, retry: Retry) {
+        self.timers.insert(id, command);
+        self.retries.insert(id, retry);
+        self.order.insert((retry.at, id));
+    }
+
+    pub(super) fn remove(&mut self, id: TimerId) -> Option<Timer> {
+        let retry = self.retries.remove(&id)?;
+        self.order.remove(&(retry.at, id));
+        Some(Timer { command: self.timers.remove(id)?, retry: Some(retry) })
     }
 }
 

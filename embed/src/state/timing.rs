@@ -7,7 +7,6 @@
 
 use std::{
     io::{self, BufRead, Read, Write},
-    sync::Arc,
     time::Duration,
 };
 
@@ -17,9 +16,13 @@ use quorate_core::{Index, LogId};
 use super::{
     clock::Clock,
     keys::{KeyStore as _, Keys, Remembered},
-    timers::{CALENDAR, TimerId, Timers},
+    timers::{CALENDAR, Failed, Retry, Timer, TimerId, Timers},
 };
 use crate::format::{envelope::Envelope, keyed::KeyId, markers::TIMING};
+
+/// The pause after a timer's first failure, which doubles up to the longest. Both are part of the format.
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_PAUSE: Duration = Duration::from_secs(300);
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Timing {
@@ -28,6 +31,7 @@ pub(crate) struct Timing {
     delays: Timers,
     /// The timers that run on the calendar.
     dates: Timers,
+    failed: Failed,
     /// The serial number of the next timer.
     scheduled: u64,
     pub(super) keys: Keys,
@@ -50,11 +54,20 @@ struct Header {
     pending: u64,
     #[prost(uint64, tag = "4")]
     keys: u64,
+    /// Belong to the first timers, which have failed.
+    #[prost(message, repeated, tag = "5")]
+    retries: Vec<Retry>,
 }
 
 impl Timing {
-    pub(crate) const NEW: Self =
-        Self { clock: Clock::NEW, delays: Timers::NONE, dates: Timers::NONE, scheduled: 0, keys: Keys::NONE };
+    pub(crate) const NEW: Self = Self {
+        clock: Clock::NEW,
+        delays: Timers::NONE,
+        dates: Timers::NONE,
+        failed: Failed::NONE,
+        scheduled: 0,
+        keys: Keys::NONE,
+    };
 
     pub(crate) fn advance(&mut self, entry: LogId, envelope: Envelope) {
         self.clock.advance(entry, envelope);
@@ -113,8 +126,28 @@ impl Timing {
         self.timers_for(id).insert(id, command.into());
     }
 
-    pub(crate) fn cancel(&mut self, id: TimerId) -> Option<Arc<[u8]>> {
-        self.timers_for(id).remove(id)
+    pub(crate) fn cancel(&mut self, id: TimerId) -> Option<Timer> {
+        match self.timers_for(id).remove(id) {
+            Some(command) => Some(Timer { command, retry: None }),
+            None => self.failed.remove(id),
+        }
+    }
+
+    /// Takes back [`Timing::cancel`].
+    pub(super) fn put_back(&mut self, id: TimerId, Timer { command, retry }: Timer) {
+        match retry {
+            Some(retry) => self.failed.insert(id, command, retry),
+            None => self.timers_for(id).insert(id, command),
+        }
+    }
+
+    /// Keeps a timer that has just failed.
+    pub(super) fn retry_later(&mut self, id: TimerId, timer: Timer) {
+        let earlier = timer.retry.map_or(0, |retry| retry.failures);
+        let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(earlier)).min(LONGEST_PAUSE);
+
+        let at = self.clock.elapsed.saturating_add(micros(pause));
+        self.failed.insert(id, timer.command, Retry { at, failures: earlier.saturating_add(1) });
     }
 
     const fn timers_for(&mut self, id: TimerId) -> &mut Timers {
@@ -122,7 +155,7 @@ impl Timing {
     }
 
     fn timers(&self) -> impl Iterator<Item = (TimerId, &[u8])> {
-        self.delays.iter().chain(self.dates.iter())
+        self.failed.timers.iter().chain(self.delays.iter()).chain(self.dates.iter())
     }
 
     /// Returns the commands of all pending timers.
@@ -134,14 +167,19 @@ impl Timing {
     pub(crate) fn due(&self, limit: usize) -> Vec<TimerId> {
         let mut due = Vec::new();
         for timers in [&self.delays, &self.dates] {
-            let ids = timers.iter().map(|(id, _)| id);
-            due.extend(ids.take_while(|id| remaining(*id, self.clock) <= 0).take(limit));
+            let times = timers.iter().map(|(id, _)| (remaining(id, self.clock), id));
+            due.extend(times.take_while(|(remaining, _)| *remaining <= 0).take(limit));
         }
+        due.extend(self.retries(self.clock).take_while(|(remaining, _)| *remaining <= 0).take(limit));
 
-        // Merges the two kinds. Timers that are equally overdue fire in the order in which they were scheduled.
-        due.sort_by_key(|id| (remaining(*id, self.clock), id.serial()));
-        due.truncate(limit);
-        due
+        // Merges the kinds. Timers that are equally overdue fire in the order in which they were scheduled.
+        due.sort_by_key(|(remaining, id)| (*remaining, id.serial()));
+        due.into_iter().take(limit).map(|(_, id)| id).collect()
+    }
+
+    /// Returns the timers that have failed, each with the µs until its next attempt.
+    fn retries(&self, clock: Clock) -> impl Iterator<Item = (i128, TimerId)> {
+        self.failed.order.iter().map(move |(at, id)| (i128::from(*at) - i128::from(clock.elapsed), *id))
     }
 
     /// Returns what [`Timing::now`] would be in the entry with this envelope.
@@ -174,11 +212,16 @@ impl Timing {
 
     fn until_first(&self, clock: Clock) -> Option<i128> {
         let first = [self.delays.first(), self.dates.first()].into_iter().flatten();
-        first.map(|id| remaining(id, clock)).min()
+        let retry = self.retries(clock).next().map(|(remaining, _)| remaining);
+        first.map(|id| remaining(id, clock)).chain(retry).min()
     }
 
     pub(super) fn pending_timers(&self) -> usize {
-        self.delays.iter().len() + self.dates.iter().len()
+        self.delays.iter().len() + self.dates.iter().len() + self.failed_timers()
+    }
+
+    pub(super) fn failed_timers(&self) -> usize {
+        self.failed.retries.len()
     }
 
     pub(super) fn has_calendar_timers(&self) -> bool {
@@ -187,7 +230,8 @@ impl Timing {
 
     /// Returns 0 if there are no timers and no keys. The clock depends on the log alone, so it cannot diverge.
     pub(crate) fn hash(&self) -> u64 {
-        self.delays.hash().wrapping_add(self.dates.hash()).wrapping_add(self.keys.hash())
+        let parts = [self.delays.hash(), self.dates.hash(), self.failed.timers.hash(), self.keys.hash()];
+        parts.into_iter().fold(0, u64::wrapping_add)
     }
 
     pub(crate) fn write(&self, out: &mut impl Write) -> io::Result<()> {
@@ -198,7 +242,8 @@ impl Timing {
         }
 
         let pending = self.pending_timers() as u64;
-        let header = Header { clock: self.clock, scheduled: self.scheduled, pending, keys };
+        let retries = self.failed.retries.values().copied().collect();
+        let header = Header { clock: self.clock, scheduled: self.scheduled, pending, keys, retries };
         out.write_all(&[TIMING])?;
         write_bytes(&header.encode_to_vec(), out)?;
 
@@ -224,12 +269,15 @@ impl Timing {
         input.consume(1);
 
         let mut buffer = Vec::new();
-        let Header { clock, scheduled, pending, keys } = Header::decode(read_bytes(input, &mut buffer)?)?;
+        let Header { clock, scheduled, pending, keys, retries } =
+            Header::decode(read_bytes(input, &mut buffer)?)?;
         let mut timing = Self { clock, scheduled, ..Self::NEW };
 
+        let mut retries = retries.into_iter();
         for _ in 0..pending {
             let id = TimerId { due: read_number(input)?, number: read_number(input)? };
-            timing.set(id, read_bytes(input, &mut buffer)?);
+            let command = read_bytes(input, &mut buffer)?.into();
+            timing.put_back(id, Timer { command, retry: retries.next() });
         }
 
         for _ in 0..keys {
@@ -327,6 +375,28 @@ mod tests {
         assert_eq!(bytes, expected);
         assert_eq!(Timing::read(&mut &bytes[..]).unwrap(), timing);
         assert!((1..bytes.len()).all(|length| Timing::read(&mut &bytes[..length]).is_err()));
+    }
+
+    #[test]
+    fn the_pause_of_a_failed_timer_doubles_up_to_a_limit_and_survives_a_snapshot() {
+        let mut timing = Timing::NEW;
+        let [failing, later] =
+            [0, 1 << 40].map(|micros| timing.reserve(Index(0), Duration::from_micros(micros)));
+        timing.set(failing, b"a");
+        timing.set(later, b"b");
+        let hash = timing.hash();
+
+        for seconds in [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300] {
+            assert_eq!(timing.due(9), [failing]);
+            let timer = timing.cancel(failing).unwrap();
+            timing.retry_later(failing, timer);
+
+            let mut bytes = Vec::new();
+            timing.write(&mut bytes).unwrap();
+            assert_eq!(Timing::read(&mut &bytes[..]).unwrap(), timing);
+            assert_eq!((timing.until_due(), timing.hash()), (Some(Duration::from_secs(seconds)), hash));
+            timing.clock.elapsed += seconds * 1_000_000;
+        }
     }
 
     #[test]

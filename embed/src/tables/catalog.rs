@@ -19,7 +19,7 @@ use super::{
     layer::Raw,
     row::hash_of,
 };
-use crate::format::trace::outline_of;
+use crate::format::outline::outline_of;
 
 /// What the file needs for a row besides its key and its value.
 const ROW_OVERHEAD: usize = 8;

@@ -81,9 +81,8 @@ pub(super) fn check_written(view: &View, used: &Schema, key: &[u8], row: &[u8]) 
 /// Returns the declaration if the tables must match it. Until the switch, they are those of the previous release.
 fn in_force(view: &View) -> Option<Declared> {
     let declared = view.declared?;
-    let declares_tables = !declared.tables.is_empty();
     let is_switched = view.version == Some(declared.version) && !view.is_migrating;
-    (declares_tables && is_switched).then_some(declared)
+    is_switched.then_some(declared)
 }
 
 /// Checks that all stored tables are declared. Otherwise one that a release has renamed would read as empty.

@@ -1,7 +1,7 @@
 //! A replicated state in typed tables on disk, which can be larger than memory.
 //!
 //! ```
-//! use quorate::tables::{Table, TableApp, Tx};
+//! use quorate::tables::{AnyTable, Table, TableApp, Tx};
 //! use serde::{Deserialize, Serialize};
 //!
 //! const ACCOUNTS: Table<String, u64> = Table::new("accounts");
@@ -24,6 +24,7 @@
 //!     type Command = Command;
 //!     type Reply = ();
 //!     type Error = Refusal;
+//!     const TABLES: &[&dyn AnyTable] = &[&ACCOUNTS];
 //!
 //!     fn apply(tx: &mut Tx, command: Command) -> Result<(), Refusal> {
 //!         match command {
@@ -96,10 +97,12 @@
 //! | A release may | If |
 //! | --- | --- |
 //! | Add a field | It has `#[serde(default)]`, and that is zero, `None`, empty, or an enum's variant without contents |
-//! | Rename a field or a variant | It keeps the stored name, with `#[serde(rename)]`. With an `alias`, the previous release cannot read new rows |
-//! | Remove a field | It is zero, `None` or empty in every row |
-//! | Widen a number in a value | |
+//! | Rename a field or a variant | It keeps the stored name, with `#[serde(rename)]`. An `alias` is not enough |
+//! | Remove a field | It has `#[serde(default)]`, and is zero, `None` or empty in every row |
+//! | Widen an integer in a value | It has at most 64 bits |
 //! | Give a key a [type of its own](key!) | That is stored alike |
+//!
+//! What counts is how a value is stored. A `Decimal` of zero is the text `0`, so add one as an `Option`.
 //!
 //! An enum field's default is part of the row's hash, so do not add or change it once rows have that field. A new
 //! enum field must be an `Option` if its struct denies unknown fields or collects them in a map, or if the row has a
@@ -121,6 +124,7 @@
 // | `layer`, `merge` | Changes in memory, and their merge with the file |
 // | `row`, `catalog` | Check the types of a row, and of a table |
 // | `declared`, `recent` | Check a release at its start |
+// | `repeat` | Executes the steps of a sole voter twice |
 // | `growth` | Tells which commands a full disk refuses |
 // | `remembered`, `outbox` | Hold the idempotency keys, and the items of an outbox |
 // | `rows`, `pace`, `export` | The engine, its back pressure, and its snapshots |
@@ -138,6 +142,7 @@ pub(crate) mod outbox;
 mod pace;
 mod recent;
 mod remembered;
+mod repeat;
 mod row;
 mod rows;
 mod salvage;
@@ -203,9 +208,9 @@ pub trait TableApp: 'static {
     /// A release with a new `VERSION` checks every row, as `migrate` would leave it, while a rollback is still possible.
     /// Any other start checks 1,000 rows of each table.
     ///
-    /// Unless it is empty, the list must be complete. A stored table that it omits fails the start, so a renamed table does
+    /// The list must be complete. A stored table that it omits fails the start, so a renamed table does
     /// not read as empty. A write fails its command if its table is not listed, or if the row does not fit the listed types.
-    const TABLES: &'static [&'static dyn AnyTable] = &[];
+    const TABLES: &'static [&'static dyn AnyTable];
 
     /// Applies one command. It must be [deterministic](crate::App#determinism). A [panic](crate::App#panics) undoes it.
     ///
@@ -245,7 +250,7 @@ pub trait TableService: Sized + 'static {
     const VERSION: u32 = 1;
 
     /// See [`TableApp::TABLES`].
-    const TABLES: &'static [&'static dyn AnyTable] = &[];
+    const TABLES: &'static [&'static dyn AnyTable];
 
     /// Whether commands carry the time and a seed.
     #[doc(hidden)]
@@ -255,7 +260,8 @@ pub trait TableService: Sized + 'static {
     ///
     /// # Errors
     /// Any error undoes the command's writes, timers and events, and is returned to the proposer. That of a timer is
-    /// discarded, so a timer that schedules itself again must return `Ok` to go on.
+    /// shown in the [status](crate::Status::problems), and the timer is done. So one that schedules itself again must
+    /// return `Ok` to go on.
     fn apply(
         tx: &mut Tx,
         command: Self::Command,

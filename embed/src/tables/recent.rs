@@ -19,7 +19,10 @@ use super::{
 };
 use crate::{
     error::Stopped,
-    format::{codec, printable, values::moved_value},
+    format::{
+        codec, printable,
+        values::{altered_value, moved_value},
+    },
     problem::catch,
     state::{Context, Damaged, StepContext, disk::Rejected},
 };
@@ -152,6 +155,22 @@ pub(super) fn replay<S: TableService>(current: &View) -> Result<(), StateError> 
     {
         let part = difference(&tx, &expected)?;
         return Err(changed(last, part));
+    }
+    check_encodings(&tx, &expected)
+}
+
+/// Checks that no row with the same hash is encoded as another type, which the previous release could not read.
+fn check_encodings(replayed: &View, expected: &View) -> Result<(), StateError> {
+    for (key, row) in replayed.layers.iter().flat_map(|layer| &layer.rows) {
+        let Some((new, old)) = row.as_ref().zip(expected.row(key)?).filter(|(new, old)| new[..] != old[..])
+        else {
+            continue;
+        };
+
+        if let Some(path) = altered_value(row::encoded_value(&old), row::encoded_value(new)) {
+            let why = format!("{} would be stored as another type. Keep its type", codec::subject(&path));
+            return Err(expected.misfit_row(key, &why));
+        }
     }
     Ok(())
 }

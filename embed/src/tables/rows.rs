@@ -1,9 +1,6 @@
 //! [`Rows`]: the [`Engine`] that runs a [`TableService`].
 
-use std::{
-    convert::Infallible, fmt, io::BufRead, marker::PhantomData, mem, panic::resume_unwind, sync::Arc,
-    thread::sleep,
-};
+use std::{convert::Infallible, fmt, io::BufRead, marker::PhantomData, mem, sync::Arc, thread::sleep};
 
 use quorate_core::{PendingCheckpoint, StateError};
 
@@ -13,14 +10,19 @@ use super::{
     export,
     pace::Pace,
     recent::{self, Recent, Step},
+    repeat::Execution,
     store::{Checkpoint, FILE, TableFile},
 };
 use crate::{
     env::StateDir,
     error::Stopped,
-    format::codec::Declined,
+    format::{
+        codec::{self, Declined},
+        print::Value,
+        printable,
+    },
     state::{
-        Context, Engine, Export, Flag,
+        Context, Engine, Export, Flag, Repeat,
         disk::{Check, Managed, Rejected, Settings, Upkeep, Usage},
         keys::KeyStore,
     },
@@ -43,6 +45,10 @@ pub struct Rows<S> {
     is_timer: bool,
     recent: Recent,
     is_out_of_space: bool,
+    /// Whether each step is executed twice.
+    repeats: bool,
+    /// The steps in the file may be those of a release that this one need not reproduce.
+    has_other_past: bool,
 
     dir: Arc<dyn StateDir>,
     cache_bytes: usize,
@@ -57,15 +63,10 @@ impl<S: TableService> Rows<S> {
         Ok(rows)
     }
 
-    /// For a node that goes on from a state which its release may not have computed.
-    pub(crate) fn without_recent_steps(mut self) -> Self {
-        self.recent.forget();
-        self
-    }
-
     /// For a replay.
-    pub(crate) fn offline(self) -> Self {
-        Self { pace: None, ..self.without_recent_steps() }
+    pub(crate) fn offline(mut self) -> Self {
+        self.recent.forget();
+        Self { pace: None, ..self }
     }
 
     /// Runs writes that belong to no command.
@@ -88,6 +89,8 @@ impl<S: TableService> Rows<S> {
             is_timer: false,
             recent: Recent::default(),
             is_out_of_space: false,
+            repeats: false,
+            has_other_past: false,
             dir,
             cache_bytes,
             service: PhantomData,
@@ -158,8 +161,14 @@ impl<S: TableService> Engine for Rows<S> {
         self.tx.rules.refuses_growth = self.is_out_of_space && !self.is_timer;
         self.tx.view.version = Some(cx.version());
 
+        let trial =
+            self.repeats.then(|| Execution::<S>::undone(&mut self.tx, &self.command, cx)).transpose()?;
+
         let mut context = cx.begin_recorded();
-        let mut result = self.run(|tx| S::apply(tx, command, cx));
+        let mut result = match trial {
+            Some(trial) => trial.check(|step| self.run(step), command, cx),
+            None => self.run(|tx| S::apply(tx, command, cx)),
+        };
 
         // A refused command has freed nothing, and its idempotency key would still take space.
         if self.tx.rules.must_free_space() && is_refusal(&result) {
@@ -167,20 +176,20 @@ impl<S: TableService> Engine for Rows<S> {
         }
         cx.end_recorded(matches!(result, Ok(Ok(_))), &mut context);
 
-        match &result {
-            Ok(_) => self.recent.push(Step {
+        if self.is_timer
+            && let Ok(Err(error)) = &result
+        {
+            let encoded = crate::problem::catch(|| codec::encode(error)).ok().and_then(Result::ok);
+            cx.timer_error = Some(printable(format_args!("{:?}", Value::of(&encoded.unwrap_or_default()))));
+        }
+
+        if result.is_ok() {
+            self.recent.push(Step {
                 command: mem::take(&mut self.command),
                 context,
                 is_legacy: self.tx.rules.is_legacy,
                 replaced: mem::take(&mut self.tx.replaced),
-            }),
-            Err(error) => {
-                // A misfit is a bug in the release. It fails like a panic, because another release may succeed.
-                let is_misfit = matches!(error.downcast_ref(), Some(Rejected::Misfit(_)));
-                if is_misfit && cfg!(panic = "unwind") {
-                    resume_unwind(Box::new(error.to_string()));
-                }
-            }
+            });
         }
         result
     }
@@ -235,7 +244,7 @@ impl<S: TableService> Engine for Rows<S> {
 
     fn scratch(&self) -> Option<Self> {
         let tx = Tx::over(self.tx.copy(), self.tx.rules);
-        Some(Self::without_file(tx, self.dir.clone(), 0))
+        Some(Self { has_other_past: self.has_other_past, ..Self::without_file(tx, self.dir.clone(), 0) })
     }
 
     fn run_read<R>(view: &View, read: impl FnOnce(&View) -> R) -> Result<R, StateError> {
@@ -305,10 +314,18 @@ impl<S: TableService> Engine for Rows<S> {
 }
 
 impl<S: TableService> Managed for Rows<S> {
-    fn configure(&mut self, Settings { version, is_legacy, is_out_of_space, .. }: Settings) {
+    fn configure(&mut self, settings: Settings) {
+        let Settings { version, is_legacy, is_out_of_space, repeats, has_other_past, .. } = settings;
         self.tx.view.version = Some(version);
         self.tx.rules.is_legacy = is_legacy;
         self.is_out_of_space = is_out_of_space;
+
+        // Tables have no state outside their rows, so in a larger cluster the hashes show all that a sample would.
+        self.repeats = repeats == Repeat::All;
+        if has_other_past {
+            self.has_other_past = true;
+            self.recent.forget();
+        }
     }
 
     fn begin_step(&mut self, command: &[u8], is_timer: bool) {
@@ -358,14 +375,11 @@ impl<S: TableService> Managed for Rows<S> {
         })
     }
 
-    fn declares_tables(&self) -> bool {
-        !S::TABLES.is_empty()
-    }
-
     fn check(&mut self, check: Check, is_cancelled: Arc<Flag>) -> Result<(), StateError> {
         self.tx.view.is_cancelled = Some(is_cancelled);
 
         let checked = match check {
+            Check::RecentSteps if self.has_other_past => Ok(()),
             Check::RecentSteps => {
                 declared::check_indexes(&self.tx).and_then(|()| recent::replay::<S>(&self.tx))
             }

@@ -12,12 +12,12 @@ use std::{
 use redb::StorageBackend;
 use serde::{Deserialize, Serialize};
 
-use super::{Index, Rows, Table, TableApp, Tx, View, merge::Source, verify_file};
+use super::{AnyTable, Index, Rows, Table, TableApp, Tx, View, merge::Source, verify_file};
 use crate::{
     env::{StateDir, state_dir::Subdirectory},
     format::codec,
     state::{
-        Context, Damaged, Engine as _,
+        Context, Damaged, Engine as _, Repeat,
         disk::{Check, Managed as _, Settings},
     },
 };
@@ -30,6 +30,8 @@ const ROWS: Table<Key, u64> = Table::new("r");
 const INDEXED: Table<Key, u64> = Table::new("i").indexed_by(&BY_DIGIT);
 /// Its neighbours in the file, which no scan may reach.
 const OTHERS: [Table<Key, u64>; 2] = [Table::new(""), Table::new("r\0")];
+const LOG: Table<i16, ()> = Table::new("log");
+const TEXTS: Table<u16, String> = Table::new("texts");
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 enum Write {
@@ -85,6 +87,7 @@ impl TableApp for Writes {
     type Command = (Vec<Write>, bool);
     type Reply = ();
     type Error = ();
+    const TABLES: &'static [&'static dyn AnyTable] = &[&ROWS, &INDEXED, &OTHERS[0], &OTHERS[1], &LOG, &TEXTS];
 
     fn apply(tx: &mut Tx, (writes, is_kept): Self::Command) -> Result<(), ()> {
         for write in writes {
@@ -144,6 +147,10 @@ fn try_open(dir: &tempfile::TempDir) -> Result<Rows<Writes>, quorate_core::State
         is_legacy: false,
         is_out_of_space: false,
         floor: Default::default(),
+        drops_failed_timers: false,
+        repeats: Repeat::None,
+        hashes_outcomes: false,
+        has_other_past: false,
     });
     Ok(rows)
 }
@@ -278,7 +285,7 @@ async fn a_run_is_not_written_for_keys_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let mut rows = filled(&dir);
     let mut runs_after = |key| {
-        rows.tx_for_test().insert(Table::<i16, ()>::new("log"), key, ());
+        rows.tx_for_test().insert(LOG, key, ());
         commit(&mut rows);
         runs(rows.view())
     };
@@ -301,14 +308,13 @@ async fn removing_the_first_row_passes_few_removed_ones() {
 async fn idle_tables_fold_their_removals_and_a_start_gives_the_space_back() {
     let dir = tempfile::tempdir().unwrap();
     let size = || dir.path().join("state/tables").metadata().unwrap().len();
-    let large = Table::<u16, String>::new("large");
 
     let mut rows = open(&dir);
-    (0..1000).for_each(|key| rows.tx_for_test().insert(large, key, "x".repeat(3000)));
+    (0..1000).for_each(|key| rows.tx_for_test().insert(TEXTS, key, "x".repeat(3000)));
     commit(&mut rows);
     let before = size();
 
-    rows.tx_for_test().remove_range(large, ..950);
+    rows.tx_for_test().remove_range(TEXTS, ..950);
     commit(&mut rows);
     while runs(rows.view()) > 0 {
         rows.upkeep(false).unwrap()().unwrap();
@@ -317,7 +323,7 @@ async fn idle_tables_fold_their_removals_and_a_start_gives_the_space_back() {
     assert!(rows.usage().reusable > 1 << 20);
 
     drop(rows);
-    assert_eq!(open(&dir).view().iter(large).count(), 50);
+    assert_eq!(open(&dir).view().iter(TEXTS).count(), 50);
     assert!(size() < before / 4, "{} of {before}", size());
 }
 
@@ -330,7 +336,6 @@ fn scrub(rows: &Rows<Writes>) -> Option<String> {
 async fn only_damage_in_a_page_that_is_in_use_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state/tables");
-    let texts = Table::<u8, String>::new("texts");
     let damage = |letter: u8| {
         let mut bytes = fs::read(&path).unwrap();
         let at = bytes.windows(100).position(|text| text == [letter; 100]).unwrap();
@@ -340,7 +345,7 @@ async fn only_damage_in_a_page_that_is_in_use_is_reported() {
 
     let mut rows = open(&dir);
     for letter in ["a", "b"] {
-        rows.tx_for_test().insert(texts, 0, letter.repeat(100));
+        rows.tx_for_test().insert(TEXTS, 0, letter.repeat(100));
         commit(&mut rows);
     }
 
@@ -348,7 +353,7 @@ async fn only_damage_in_a_page_that_is_in_use_is_reported() {
     assert_eq!(scrub(&rows), None);
 
     // redb has this page in its cache.
-    assert!(rows.view().contains_key(texts, 0));
+    assert!(rows.view().contains_key(TEXTS, 0));
     damage(b'b');
     assert!(scrub(&rows).unwrap().contains("wrong checksum"));
 
@@ -360,11 +365,10 @@ async fn only_damage_in_a_page_that_is_in_use_is_reported() {
 async fn a_copy_that_mixes_commits_is_damaged() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state/tables");
-    let texts = Table::<u16, String>::new("texts");
 
     let mut rows = open(&dir);
     let mut rewrite = |letter: &str| {
-        (0..200).for_each(|key| rows.tx_for_test().insert(texts, key, letter.repeat(1000)));
+        (0..200).for_each(|key| rows.tx_for_test().insert(TEXTS, key, letter.repeat(1000)));
         commit(&mut rows);
         fs::read(&path).unwrap()
     };

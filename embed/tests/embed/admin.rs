@@ -328,7 +328,13 @@ async fn it_ends_a_dispute() {
 
     operator.run(&format!("keep-state {}", nodes[1].id())).await.text(0);
     until(async || nodes[0].read(|state| state.0.get()).await.is_ok_and(|value| value == 7)).await;
+
+    let rollback = operator.run(&format!("keep-state {} --rollback", nodes[0].id())).await;
+    assert!(rollback.text(0).contains("previous release"));
     stop_all(&nodes).await;
+
+    operator.run(&format!("keep-state --dir {}", site.dir(0).display())).await.text(0);
+    assert!(site.dir(0).join("quorate.keep-state").exists());
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::{
     cell::Cell,
     collections::HashMap,
     fs,
-    sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
     time::Duration,
 };
 
@@ -75,10 +75,10 @@ fn last_index(node: &Node<Tally>) -> Index {
 
 /// Gives each node another total, and waits until they have noticed.
 async fn start_dispute(cluster: &Cluster<Tally>) {
-    cluster.node(0).propose(()).await.unwrap();
     for position in 0..3 {
-        corrupt(cluster.node(position), 100 + position as u64).await;
+        corrupt(cluster.node(position), 99 + position as u64).await;
     }
+    cluster.node(0).propose(()).await.unwrap();
     for position in 0..3 {
         until(async || cluster.node(position).status().await.is_diverged).await;
     }
@@ -174,8 +174,8 @@ async fn a_disputed_state_is_not_saved_and_gets_no_second_vote() {
     let wrong = cluster.leader().await;
     let (right, absent) = ((wrong + 1) % 3, (wrong + 2) % 3);
     cluster.stop(absent).await;
-    cluster.node(wrong).propose(()).await.unwrap();
     corrupt(cluster.node(wrong), 1000).await;
+    cluster.node(wrong).propose(()).await.unwrap();
     until(async || log.contains("no majority agrees")).await;
 
     for position in [wrong, right] {
@@ -233,32 +233,28 @@ async fn keep_state_for_a_member_that_is_down_fails_and_commands_resume() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dispute_refuses_commands_before_the_disk_fills() {
-    /// Each replica computes another state.
-    #[derive(Clone, Default, Serialize, Deserialize)]
-    struct Lottery(u64);
+async fn nobody_answers_during_a_dispute() {
+    let cluster = start(|builder| builder).await;
+    start_dispute(&cluster).await;
 
-    impl App for Lottery {
-        type Command = String;
-        type Reply = ();
-
-        fn apply(&mut self, _: String) {
-            static TICKETS: AtomicU64 = AtomicU64::new(1);
-            self.0 = TICKETS.fetch_add(1, SeqCst);
+    for node in (0..3).map(|position| cluster.node(position)) {
+        let results =
+            [node.propose(()).await.map(drop), node.read(|_| ()).await, node.read_stale(|_| ()).await];
+        for result in results {
+            assert!(matches!(&result, Err(Error::Unavailable(why)) if why.contains("differ")), "{result:?}");
         }
     }
 
-    let start = |builder: Builder, _| builder.config(|config| config.snapshots.bytes = 1).start(Lottery(0));
-    let cluster = Cluster::start_with(3, start).await.unwrap();
-    let node = cluster.node(0);
-    node.propose(String::new()).await.unwrap();
-    until(async || node.status().await.is_diverged).await;
+    // None of the refused commands takes effect.
+    cluster.node(0).keep_state(cluster.node(0).id()).await.unwrap();
+    until_total(cluster.node(2), 100).await;
+}
 
-    let propose = async || node.propose("x".repeat(1 << 20)).await;
-    until(async || propose().await.is_err_and(|error| error.to_string().contains("cannot be compacted")))
-        .await;
-    node.keep_state(node.id()).await.unwrap();
-    propose().await.unwrap();
+#[tokio::test(start_paused = true)]
+async fn no_setting_of_the_runtime_turns_comparisons_off() {
+    let cluster = start(|builder| builder.config(|config| config.state_hash_every = None)).await;
+    corrupt(cluster.node(2), 1000).await;
+    until_total(cluster.node(2), 1).await;
 }
 
 #[tokio::test]
@@ -298,20 +294,23 @@ async fn joining_nodes_with_another_apply_never_serve_or_vote() {
 async fn a_confirmed_bad_release_is_rolled_back_with_the_step_that_the_error_names() {
     for size in [1, 3] {
         let site = Site::new(size);
-        let adopts = |builder: Builder| builder.adopt_confirmed_state(size == 1);
-        let bad = site.start_each(adopts, |_| Tally::<2>::default()).await;
+        let mut bad = site.start_each(|builder| builder, |_| Tally::<2>::default()).await;
         bad[0].propose(()).await.unwrap();
+
+        bad[0].shutdown().await;
+        let error = within(site.builder(0).start(Tally::<1>::default())).await.unwrap_err();
+        assert!(error.to_string().contains("keep-state"), "{error}");
+        bad[0] = within(site.builder(0).start(Tally::default())).await.unwrap();
+        bad[0].keep_state_for_rollback(bad[0].id()).await.unwrap();
 
         let mut good: Vec<Node<Tally>> = Vec::new();
         for (position, node) in bad.iter().enumerate() {
             node.shutdown().await;
-            if size > 1 && position == 0 {
-                let error = within(site.builder(0).start(Tally::<1>::default())).await.unwrap_err();
-                assert!(error.to_string().contains("adopt_confirmed_state(true)"), "{error}");
-            }
-            let builder = site.builder(position).adopt_confirmed_state(true);
-            good.push(within(builder.start(Tally::default())).await.unwrap());
+            good.push(within(site.builder(position).start(Tally::default())).await.unwrap());
         }
+
+        // The rollback ends without a command.
+        until(async || good[0].status().await.problem.is_none()).await;
         good[0].propose(()).await.unwrap();
 
         for node in &good {
@@ -325,12 +324,36 @@ async fn a_confirmed_bad_release_is_rolled_back_with_the_step_that_the_error_nam
 }
 
 #[tokio::test]
+async fn a_stopped_node_keeps_its_state_only_if_no_majority_runs_with_another() {
+    let site = Site::new(3);
+    let old = site.start_each(|builder| builder, |_| Tally::<1>::default()).await;
+    old[0].propose(()).await.unwrap();
+    old[2].shutdown().await;
+
+    quorate::backup::keep_state(site.dir(2)).unwrap();
+    let error = within(site.builder(2).start(Tally::<2>::default())).await.unwrap_err();
+    assert!(matches!(error, Error::Stopped(Stopped::Diverged { .. })), "{error}");
+    assert_eq!(total(&old[0]).await, Some(1));
+
+    // The others stop at their replays until that state is kept, and are restarted.
+    stop_all(&old).await;
+    quorate::backup::keep_state(site.dir(2)).unwrap();
+    let start = async |position| loop {
+        if let Ok(node) = site.builder(position).start(Tally::<2>::default()).await {
+            break node;
+        }
+    };
+    let new: [_; 3] = within(async { tokio::join!(start(0), start(1), start(2)) }).await.into();
+    assert_eq!(new[0].read(|tally| tally.0.get()).await.unwrap(), 2);
+}
+
+#[tokio::test]
 async fn a_busy_cluster_is_rolled_back_and_a_tie_keeps_the_leaders_replies() {
     let site = Site::new(3);
     let bad = site.start_each(|builder| builder, |_| Tally::<2>::default()).await;
-    let roll_back = async |position| {
-        within(site.builder(position).adopt_confirmed_state(true).start(Tally::<1>::default())).await.unwrap()
-    };
+    bad[2].keep_state_for_rollback(bad[2].id()).await.unwrap();
+    let roll_back =
+        async |position| within(site.builder(position).start(Tally::<1>::default())).await.unwrap();
 
     // The first node departs again and again, and must still finish its start.
     let is_done = AtomicBool::new(false);
@@ -420,21 +443,6 @@ async fn starts_when_hashing_outlasts_the_request_timeout() {
     // After a command, a snapshot needs a comparison of its own.
     node.propose(()).await.unwrap();
     within(node.raft().snapshot()).await.unwrap();
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_node_can_be_set_to_only_warn() {
-    let cluster = start(|builder| builder.stop_on_divergence(false)).await;
-    let (right, wrong) = (cluster.node(0), cluster.node(2));
-    corrupt(wrong, 1000).await;
-    for expected in [1001, 1002] {
-        wrong.propose(()).await.unwrap();
-        let index = last_index(wrong);
-        until(async || wrong.raft().agreement().borrow().outvoted >= index).await;
-        assert_eq!(total(wrong).await, Some(expected));
-    }
-    until(async || wrong.status().await.is_diverged && !wrong.is_ready().await).await;
-    until(async || !right.status().await.is_diverged && right.is_ready().await).await;
 }
 
 #[tokio::test(start_paused = true)]

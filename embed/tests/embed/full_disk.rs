@@ -12,7 +12,7 @@ use quorate::{
     App, Builder, Error, Node, ProblemKind, Replicate,
     cluster::environment::Space,
     service::Context,
-    tables::{Table, TableService, Tables, Tx},
+    tables::{AnyTable, Table, TableService, Tables, Tx},
     testing::Cluster,
 };
 use serde::{Deserialize, Serialize};
@@ -80,6 +80,8 @@ impl App for InMemory {
 
 const NUMBERS: Table<u64, ()> = Table::new("numbers");
 const REMOVALS: Table<(), u64> = Table::new("removals");
+const FILLER: Table<(), String> = Table::new("filler");
+const TEXT: Table<(), String> = Table::new("text");
 
 struct InTables;
 
@@ -88,16 +90,17 @@ impl TableService for InTables {
     type Reply = ();
     type Error = ();
     type Event = ();
+    const TABLES: &'static [&'static dyn AnyTable] = &[&NUMBERS, &REMOVALS, &FILLER, &TEXT];
 
     fn apply(tx: &mut Tx, command: Command, cx: &mut Context<Tables<Self>>) -> Result<(), ()> {
         match command {
             Command::Add(number) => tx.insert(NUMBERS, number, ()),
             Command::AddLater(number) => _ = cx.schedule(Duration::from_secs(20), Command::Add(number)),
-            Command::Fill => tx.insert(Table::<(), String>::new("filler"), (), "x".repeat(2 << 20)),
+            Command::Fill => tx.insert(FILLER, (), "x".repeat(2 << 20)),
             Command::Look { is_refused } => return if is_refused { Err(()) } else { Ok(()) },
             Command::Store(len, number) => {
                 number.inspect(|number| _ = tx.remove(NUMBERS, number));
-                tx.insert(Table::<(), String>::new("text"), (), "x".repeat(len));
+                tx.insert(TEXT, (), "x".repeat(len));
             }
             Command::Remove(numbers) => {
                 numbers.into_iter().for_each(|number| _ = tx.remove(NUMBERS, number));

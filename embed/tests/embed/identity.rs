@@ -229,8 +229,7 @@ async fn replaced_node_is_a_voter_when_start_returns() {
     for (node, expected) in (0..3).zip(1..) {
         nodes[node].shutdown().await;
         fs::remove_dir_all(site.dir(node)).unwrap();
-        let config = |config: &mut quorate_runtime_tokio::NodeConfig| config.state_hash_every = None;
-        nodes[node] = start(site.builder(node).config(config)).await.unwrap();
+        nodes[node] = start(site.builder(node)).await.unwrap();
         let raft = nodes[node].raft().status().await.unwrap().raft;
         assert!(raft.membership.is_voter(raft.id) && raft.membership_index <= raft.commit, "{raft:?}");
         assert_eq!(nodes[node].propose(1).await.unwrap(), expected);

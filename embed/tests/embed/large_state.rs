@@ -172,14 +172,6 @@ async fn a_requested_snapshot_does_not_wait_for_the_followers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_keeps_a_differing_state_takes_its_own() {
-    let cluster = start::<true>(3, |builder, position| builder.stop_on_divergence(position != 0)).await;
-    write(cluster.node(0)).await;
-    until_compacted(cluster.node(0)).await;
-    assert_eq!(clones_of(0).len(), 1);
-}
-
-#[tokio::test(start_paused = true)]
 async fn the_leader_of_a_hand_written_machine_takes_its_own() {
     struct Empty;
 

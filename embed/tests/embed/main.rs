@@ -31,6 +31,7 @@ mod shapes;
 mod signatures;
 mod simulation;
 mod single;
+mod sole_voter;
 mod standbys;
 mod supervision;
 mod support;

@@ -15,7 +15,7 @@ use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use quorate::{
     App, Builder, Error, Node, ProblemKind, Replicate, Result, Typed,
     service::{Context, Service},
-    tables::{Table, TableService, Tables, Tx, View},
+    tables::{AnyTable, Table, TableService, Tables, Tx, View},
     testing::Cluster,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -28,8 +28,8 @@ enum Op {
     Add(u64),
     /// Has all kinds of effects, and then panics unless the release is a corrected one. That adds 1,000.
     Poison,
-    /// Like `Poison`, but only the first replica to get there panics.
-    PoisonOnce,
+    /// Like `Poison`, but only the first replica to get there panics. Each test has its own number.
+    PoisonOnce(usize),
     Abort,
     /// Locks a global mutex, and panics meanwhile if this is set.
     Lock(bool),
@@ -41,23 +41,23 @@ enum Op {
 const BUGGY: bool = false;
 const FIXED: bool = true;
 
-static IS_POISON_LEFT: AtomicBool = AtomicBool::new(false);
+/// How often each `PoisonOnce` has been executed. A replica may try it on a copy first.
+static POISONED: [AtomicU64; 3] = [const { AtomicU64::new(0) }; 3];
 static COUNTED: AtomicU64 = AtomicU64::new(0);
 
 /// Applies `op` through `add`, which returns the new total.
-fn run<S>(op: Op, is_fixed: bool, cx: &mut Context<S>, mut add: impl FnMut(u64) -> u64) -> u64
-where
-    S: Replicate<Command = Op, Event = u64>,
-{
+fn run<S: Shop>(op: Op, is_fixed: bool, cx: &mut Context<S>, mut add: impl FnMut(u64) -> u64) -> u64 {
+    let executions = if S::IS_ON_DISK { 1 } else { 2 };
     let total = match op {
         Op::Add(amount) => add(amount),
-        Op::Poison | Op::PoisonOnce => {
+        Op::Poison | Op::PoisonOnce(_) => {
             let total = add(1000);
             let timer = cx.schedule(Duration::from_secs(1), Op::Add(1_000_000));
             let noise = cx.random();
             cx.emit(noise);
 
-            let is_spared = matches!(op, Op::PoisonOnce) && !IS_POISON_LEFT.swap(false, SeqCst);
+            let is_spared =
+                matches!(op, Op::PoisonOnce(test) if POISONED[test].fetch_add(1, SeqCst) >= executions);
             assert!(is_fixed || is_spared, "poisoned");
             cx.cancel(timer);
             total
@@ -82,6 +82,14 @@ where
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 struct InMemory<const IS_FIXED: bool> {
     total: u64,
+    ballast: String,
+}
+
+impl InMemory<BUGGY> {
+    /// Too large for a second execution, so that a panic leaves the state itself half changed.
+    fn large() -> Self {
+        Self { total: 0, ballast: "x".repeat(5 << 20) }
+    }
 }
 
 impl<const IS_FIXED: bool> Service for InMemory<IS_FIXED> {
@@ -108,6 +116,7 @@ impl<const IS_FIXED: bool> TableService for Rows<IS_FIXED> {
     type Reply = u64;
     type Error = ();
     type Event = u64;
+    const TABLES: &'static [&'static dyn AnyTable] = &[&TOTAL];
 
     fn apply(tx: &mut Tx, op: Op, cx: &mut Context<Tables<Self>>) -> Result<u64, ()> {
         Ok(run(op, IS_FIXED, cx, |amount| {
@@ -196,8 +205,11 @@ macro_rules! for_both {
 
 for_both! {
     a_panic_fails_one_command_of_its_batch, start_paused = true;
-    a_timer_that_panics_is_used_up, start_paused = true;
+    a_timer_that_panics_is_kept, start_paused = true;
+    a_corrected_release_fires_a_timer_that_has_panicked, start_paused = false;
     a_panic_needs_no_answer_from_a_dead_member, start_paused = true;
+    a_repair_needs_no_dead_member, start_paused = true;
+    commands_and_reads_run_between_timers_that_panic, start_paused = true;
     a_voter_that_needs_a_snapshot_can_decide_a_step, start_paused = true;
     a_corrected_release_does_not_apply_a_failed_step, start_paused = false;
     a_success_outranks_a_majority_that_panics, start_paused = false;
@@ -260,16 +272,33 @@ async fn a_panic_fails_one_command_of_its_batch<Buggy: Shop, Fixed>() {
 }
 
 #[expect(clippy::extra_unused_type_parameters, reason = "the macro passes both")]
-async fn a_timer_that_panics_is_used_up<Buggy: Shop, Fixed>() {
-    let cluster = cluster::<Buggy>().await;
-    let node = cluster.node(0);
+async fn a_timer_that_panics_is_kept<Buggy: Shop, Fixed>() {
+    let mut cluster = cluster::<Buggy>().await;
     for op in [Op::Add(1), Op::Poison, Op::Add(2)] {
-        propose(node, Op::Later(op.into())).await.unwrap();
+        propose(cluster.node(0), Op::Later(op.into())).await.unwrap();
     }
 
-    sleep(Duration::from_secs(30)).await;
-    assert_eq!((total(node).await, node.status().await.failed_steps), (3, 1));
-    assert!(node.status().await.problem.unwrap().contains("the timer `Poison`"));
+    // It is due after 1 s, and then after pauses of 1, 2, 4, 8 and 16 s.
+    sleep(Duration::from_secs(45)).await;
+    assert_eq!((total(cluster.node(0)).await, cluster.node(0).status().await.failed_steps), (3, 6));
+
+    // The status shows it for as long as it is pending, also after a start from a snapshot.
+    sleep(Duration::from_secs(700)).await;
+    cluster.node(0).raft().snapshot().await.unwrap();
+    cluster.restart([0]).await.unwrap();
+    until(async || cluster.node(0).status().await.problem.is_some_and(|it| it.contains("timer"))).await;
+}
+
+async fn a_corrected_release_fires_a_timer_that_has_panicked<Buggy: Shop, Fixed: Shop>() {
+    let site = Site::new(1);
+    let buggy = start::<Buggy>(&site, 0).await;
+    propose(&buggy, Op::Later(Op::Poison.into())).await.unwrap();
+    until(async || buggy.status().await.failed_steps > 0).await;
+    buggy.shutdown().await;
+
+    let fixed = start::<Fixed>(&site, 0).await;
+    until_total(&fixed, 1000).await;
+    until(async || fixed.status().await.problem.is_none()).await;
 }
 
 #[expect(clippy::extra_unused_type_parameters, reason = "the macro passes both")]
@@ -301,7 +330,9 @@ async fn a_voter_that_needs_a_snapshot_can_decide_a_step<Buggy: Shop, Fixed>() {
 async fn decide_with_a_voter_that_needs_a_snapshot<Buggy: Shop>(restarts_leader: bool) {
     // The second node helps to commit the command, and then stops without a vote.
     let mut cluster = Cluster::start_with(3, |builder, position| {
-        let builder = builder.stop_on_panic(position == 1).priority(if position == 0 { 9 } else { 1 });
+        let builder = builder
+            .hooks(|hooks| hooks.stops_at_failure = position == 1)
+            .priority(if position == 0 { 9 } else { 1 });
         Buggy::start(builder.config(|config| {
             config.snapshots.min_pause = Duration::from_millis(100);
             config.snapshots.keep_entries = 0;
@@ -391,13 +422,93 @@ async fn a_success_outranks_a_majority_that_panics<Buggy: Shop, Fixed: Shop>() {
 #[tokio::test(start_paused = true)]
 async fn a_panic_on_one_node_fails_no_command() {
     let cluster = cluster::<InMemory<BUGGY>>().await;
-    IS_POISON_LEFT.store(true, SeqCst);
-    propose(cluster.node(0), Op::PoisonOnce).await.unwrap();
+    propose(cluster.node(0), Op::PoisonOnce(0)).await.unwrap();
 
-    assert!(!IS_POISON_LEFT.load(SeqCst));
     for position in 0..3 {
         until_total(cluster.node(position), 1000).await;
     }
+    assert!((0..3).any(|position| cluster.node(position).raft().snapshot_counts().received > 0));
+}
+
+#[expect(clippy::extra_unused_type_parameters, reason = "the macro passes both")]
+async fn a_repair_needs_no_dead_member<Buggy: Shop, Fixed>() {
+    let mut cluster = cluster::<Buggy>().await;
+    cluster.stop(2).await;
+    propose(cluster.node(0), Op::PoisonOnce(1 + usize::from(Buggy::IS_ON_DISK))).await.unwrap();
+    propose(cluster.node(1), Op::Add(1)).await.unwrap();
+
+    for position in 0..2 {
+        until_total(cluster.node(position), 1001).await;
+    }
+    assert!((0..2).any(|position| cluster.node(position).raft().snapshot_counts().received > 0));
+}
+
+/// Repeats a command that panics until it is aborted.
+fn repeat_poison<S: Shop>(node: &Node<S>) -> JoinSet<()> {
+    let (mut client, node) = (JoinSet::new(), node.clone());
+    client.spawn(async move {
+        loop {
+            propose(&node, Op::Poison).await.unwrap_err();
+            sleep(Duration::from_millis(5)).await;
+        }
+    });
+    client
+}
+
+/// Another build with the same fault.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+struct Rebuilt(InMemory<BUGGY>);
+
+impl App for Rebuilt {
+    type Command = Op;
+    type Reply = u64;
+
+    fn apply(&mut self, op: Op) -> u64 {
+        let Op::Add(amount) = op else { panic!("poisoned") };
+        self.0.total += amount;
+        self.0.total
+    }
+}
+
+#[tokio::test]
+async fn a_deploy_goes_on_while_a_command_panics_in_both_builds() {
+    let site = Site::new(3);
+    let old = site.start_each(|builder| builder, |_| InMemory::<BUGGY>::default()).await;
+
+    // The client uses the node that stops next, so that the build's last step is one that panics.
+    let mut new = Vec::new();
+    for (position, node) in (0..).zip(&old) {
+        let failed = node.status().await.failed_steps;
+        let _client = repeat_poison(node);
+        until(async || node.status().await.failed_steps > failed).await;
+        node.shutdown().await;
+
+        let rebuilt = within(site.builder(position).start(Rebuilt::default())).await.unwrap();
+        assert_eq!(rebuilt.propose(Op::Add(1)).await.unwrap(), position as u64 + 1);
+        new.push(rebuilt);
+    }
+}
+
+#[expect(clippy::extra_unused_type_parameters, reason = "the macro passes both")]
+async fn commands_and_reads_run_between_timers_that_panic<Buggy: Shop, Fixed>() {
+    let cluster = cluster::<Buggy>().await;
+    let node = cluster.node(0);
+    let mut calls = JoinSet::new();
+    for _ in 0..100 {
+        let node = node.clone();
+        calls.spawn(async move { propose(&node, Op::Later(Op::Poison.into())).await.unwrap() });
+    }
+    calls.join_all().await;
+
+    // A sleep would return only once the nodes have nothing left to do.
+    let mut progress = node.raft().progress();
+    while node.status().await.failed_steps == 0 {
+        progress.changed().await.unwrap();
+    }
+    propose(node, Op::Add(1)).await.unwrap();
+    assert_eq!(total(node).await, 1);
+    assert!(node.status().await.failed_steps < 100, "the timers have gone first");
 }
 
 async fn a_release_that_panics_at_an_acknowledged_command_does_not_start<Buggy: Shop, Fixed: Shop>() {
@@ -454,11 +565,17 @@ async fn backups_succeed_while_commands_panic<Buggy: Shop, Fixed>() {
         backup.unwrap();
         assert_panicked(&result);
     }
+
+    let cluster = cluster::<Buggy>().await;
+    let _client = repeat_poison(cluster.node(0));
+    for round in 0..9 {
+        cluster.node(round % 3).backup(site.root.path().join(format!("busy-{round}"))).await.unwrap();
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn many_panics_in_one_entry_need_one_rebuild() {
-    let cluster = Cluster::start_with(1, |builder, _| InMemory::<BUGGY>::start(builder)).await.unwrap();
+    let cluster = Cluster::start_with(1, |builder, _| builder.start(InMemory::large())).await.unwrap();
     propose(cluster.node(0), Op::Count).await.unwrap();
 
     let mut calls = JoinSet::new();
@@ -545,19 +662,6 @@ async fn wait_for_outlasts_a_late_verdict() {
 }
 
 #[tokio::test]
-async fn a_node_can_be_set_to_stop() {
-    let site = Site::new(1);
-    let tolerant = start::<InMemory<BUGGY>>(&site, 0).await;
-    assert_panicked(&propose(&tolerant, Op::Poison).await);
-    tolerant.shutdown().await;
-
-    // A step that has failed stays so.
-    let node = within(InMemory::<BUGGY>::start(site.builder(0).stop_on_panic(true))).await.unwrap();
-    assert!(matches!(propose(&node, Op::Poison).await, Err(Error::Unknown(_))));
-    assert!(within(node.stopped()).await.to_string().contains("poisoned"));
-}
-
-#[tokio::test]
 async fn a_command_that_only_one_member_can_decode_stops_nobody() {
     let site = Site::new(3);
     let narrow = |position| within(site.builder(position).start(Cell(0_u32)));
@@ -565,11 +669,8 @@ async fn a_command_that_only_one_member_can_decode_stops_nobody() {
         tokio::join!(within(site.builder(0).start(Cell(0_u64))), narrow(1), narrow(2));
     let (wide, narrow) = (wide.unwrap(), [first.unwrap(), second.unwrap()]);
 
-    wide.propose(1 << 33).await.unwrap();
-    for node in &narrow {
-        until(async || node.status().await.problem.is_some_and(|it| it.contains("cannot read the state")))
-            .await;
-    }
+    let refused = wide.propose(1 << 33).await;
+    assert!(matches!(&refused, Err(Error::Unavailable(why)) if why.contains("not proposed")), "{refused:?}");
 
     wide.propose(7).await.unwrap();
     for node in &narrow {
@@ -583,8 +684,7 @@ async fn a_command_that_only_one_member_can_decode_stops_nobody() {
 async fn run_as_child(fatal: Op) -> bool {
     let Some(dir) = env::var_os("QUORATE_TEST_DIR") else { return false };
     tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
-    let node =
-        InMemory::<BUGGY>::start(quorate::builder(dir)).await.unwrap_or_else(|error| panic!("{error}"));
+    let node = quorate::open(dir, InMemory::large()).await.unwrap_or_else(|error| panic!("{error}"));
 
     if total(&node).await == 0 {
         propose(&node, Op::Lock(false)).await.unwrap();

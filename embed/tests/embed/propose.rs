@@ -68,7 +68,9 @@ async fn a_call_does_not_wait_for_a_slow_shutdown() {
     let configure = |builder: Builder| builder.config(|config| config.check_quorum = false);
     let mut nodes = site.start_each(configure, |_| Counter::default()).await;
     let leader = nodes.remove(leader(&nodes).await);
-    stop_all(&nodes).await;
+    for node in &nodes {
+        node.raft().shutdown().await;
+    }
     pause();
 
     // The shutdown waits for this command, which cannot be committed.
@@ -146,7 +148,8 @@ async fn log_limit_grows_to_fit_the_largest_command() {
 async fn a_stopped_node_is_not_the_leader() {
     for crash in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let node = within(quorate::builder(dir.path()).stop_on_panic(true).start(Discard)).await.unwrap();
+        let builder = quorate::builder(dir.path()).hooks(|hooks| hooks.stops_at_failure = true);
+        let node = within(builder.start(Discard)).await.unwrap();
         assert_eq!(node.leader(), Some(node.id()));
         if crash {
             assert!(matches!(node.propose("panic".into()).await, Err(Error::Unknown(_))));

@@ -224,10 +224,90 @@ async fn a_command_that_a_member_cannot_decode_is_refused_where_it_is_proposed()
         new[position].propose(Full::Add(1)).await.unwrap();
 
         match new[position].propose(Full::Bonus).await {
-            Err(Error::Refused(why)) => assert!(position < 2 && why.contains("Bonus"), "{why}"),
+            Err(Error::Unavailable(why)) => assert!(position < 2 && why.contains("Bonus"), "{why}"),
             other => assert_eq!((position, other.unwrap()), (2, 4)),
         }
     }
+}
+
+#[tokio::test]
+async fn a_command_that_a_member_would_misread_is_refused_wherever_the_difference_is() {
+    #[derive(Clone, Default, Debug, Serialize, Deserialize)]
+    struct Route<T> {
+        /// No made-up value decodes as one.
+        gateway: Option<std::net::IpAddr>,
+        options: T,
+    }
+
+    #[derive(Clone, Default, Debug, Serialize, Deserialize)]
+    struct Old {
+        mode: Option<NoBonus>,
+    }
+
+    #[derive(Clone, Default, Debug, Serialize, Deserialize)]
+    #[serde(default)]
+    struct New {
+        mode: Option<Full>,
+        weight: u32,
+    }
+
+    let site = Site::new(3);
+    let old = site.start_each(|builder| builder, |_| Cell(Route::<Old>::default())).await;
+    old[0].shutdown().await;
+    let new = within(site.builder(0).start(Cell(Route::<New>::default()))).await.unwrap();
+    let route = |mode, weight| Route { gateway: Some([10, 0, 0, 1].into()), options: New { mode, weight } };
+
+    for (command, expected) in [(route(Some(Full::Bonus), 0), "Bonus"), (route(None, 1), "weight")] {
+        let refused = new.propose(command).await;
+        assert!(matches!(&refused, Err(Error::Unavailable(why)) if why.contains(expected)), "{refused:?}");
+    }
+    new.propose(route(Some(Full::Add(1)), 0)).await.unwrap();
+    assert!(old[1].read(|cell| cell.0.gateway.is_some()).await.unwrap());
+}
+
+#[tokio::test]
+async fn a_release_that_would_lose_a_value_of_a_pending_timer_does_not_start() {
+    #[derive(Default, Serialize, Deserialize)]
+    struct Cents {
+        order: u64,
+        cents: u64,
+    }
+
+    #[derive(Default, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Amount {
+        order: u64,
+        amount: u64,
+    }
+
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Refunds<R>(#[serde(skip)] std::marker::PhantomData<fn() -> R>);
+
+    impl<R> Clone for Refunds<R> {
+        fn clone(&self) -> Self {
+            Self(self.0)
+        }
+    }
+
+    impl<R: Serialize + DeserializeOwned + Send + 'static> Service for Refunds<R> {
+        type Command = R;
+        type Reply = ();
+        type Event = ();
+
+        fn apply(&mut self, refund: R, cx: &mut Context<Self>) {
+            cx.schedule(Duration::from_secs(3600), refund);
+        }
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let node = open(&dir, Refunds(std::marker::PhantomData)).await.unwrap();
+    node.propose(Cents { order: 1, cents: 2500 }).await.unwrap();
+    node.raft().snapshot().await.unwrap();
+    node.shutdown().await;
+
+    let error = open(&dir, Refunds::<Amount>(std::marker::PhantomData)).await.err().unwrap().to_string();
+    assert!(error.contains("pending timer") && error.contains("`cents`"), "{error}");
+    open(&dir, Refunds::<Cents>(std::marker::PhantomData)).await.unwrap();
 }
 
 #[tokio::test]
@@ -315,10 +395,11 @@ async fn a_lost_field_is_refused_until_the_operator_accepts_it() {
     node.shutdown().await;
 
     let error = open(&dir, Cell(One::default())).await.unwrap_err();
-    assert!(error.to_string().contains("stop_on_divergence(false)"), "{error}");
-    for stops in [false, true] {
-        let builder = quorate::builder(dir.path()).stop_on_divergence(stops);
-        let node = within(builder.start(Cell(One::default()))).await.unwrap();
+    assert!(error.to_string().contains("keep-state --dir"), "{error}");
+
+    quorate::backup::keep_state(dir.path()).unwrap();
+    for _ in 0..2 {
+        let node = open(&dir, Cell(One::default())).await.unwrap();
         assert_eq!(node.read(|cell| cell.0.kept).await.unwrap(), 1);
         node.shutdown().await;
     }

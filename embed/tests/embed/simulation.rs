@@ -13,7 +13,7 @@ use std::{
 use quorate::{
     Typed,
     service::{Context, Service},
-    tables::{Table, TableService, Tables, Tx},
+    tables::{AnyTable, Table, TableService, Tables, Tx},
 };
 use quorate_sim::{AppBuilder, Count, Failure, Profile, Simulation, outside, workload::Random};
 use serde::{Deserialize, Serialize};
@@ -373,6 +373,7 @@ impl<const RELEASE: u32, const HASTY: bool> TableService for Book<RELEASE, HASTY
     type Error = ();
     type Event = ();
     const VERSION: u32 = RELEASE;
+    const TABLES: &'static [&'static dyn AnyTable] = &[&TOTALS];
 
     fn apply(tx: &mut Tx, amount: u64, cx: &mut Context<Tables<Self>>) -> Result<u64, ()> {
         let version = if HASTY { RELEASE } else { cx.version() };

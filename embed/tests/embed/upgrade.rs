@@ -214,8 +214,13 @@ async fn a_changed_apply_is_refused_and_the_previous_release_still_works() {
     assert_eq!(deposit(&node).await, 20);
     node.shutdown().await;
 
-    let lenient = quorate::builder(dir.path()).stop_on_divergence(false).start(release::<1>("ada", true));
-    assert_eq!(within(lenient).await.unwrap().read(|account| account.balance).await.unwrap(), 18);
+    // The operator accepts the change, and no later start objects to it.
+    quorate::backup::keep_state(dir.path()).unwrap();
+    for _ in 0..2 {
+        let node = open(&dir, release::<1>("ada", true)).await.unwrap();
+        assert_eq!(node.read(|account| account.balance).await.unwrap(), 18);
+        node.shutdown().await;
+    }
 }
 
 #[tokio::test]
@@ -224,14 +229,21 @@ async fn a_changed_apply_is_refused_after_a_crash() {
     let node = open(site.dir(0), release::<1>("grace", false)).await.unwrap();
     let applied = || node.raft().progress().borrow().applied;
     deposit(&node).await;
-
-    // The node appends a comparison and its report.
     let deposited = applied();
-    until(async || applied() >= deposited.plus(2)).await;
 
-    // This copy is what a crash would leave.
-    copy_dir(&site.dir(0), &site.dir(1));
-    assert_changed(&open(site.dir(1), release::<1>("grace", true)).await.unwrap_err());
+    for is_confirmed in [false, true] {
+        // The node appends a comparison and its report.
+        until(async || !is_confirmed || applied() >= deposited.plus(2)).await;
+
+        // This copy is what a crash would leave.
+        copy_dir(&site.dir(0), &site.dir(1));
+        for _ in 0..2 {
+            assert_changed(&open(site.dir(1), release::<1>("grace", true)).await.unwrap_err());
+        }
+        let previous = open(site.dir(1), release::<1>("grace", false)).await.unwrap();
+        assert_eq!(deposit(&previous).await, 20);
+        previous.shutdown().await;
+    }
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use quorate::{
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use crate::support::{Cell, Log, Site, open, stop_all, within};
+use crate::support::{Cell, Log, Site, open, stop_all, until, within};
 
 /// Cannot be decoded if it has no tags.
 #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
@@ -156,23 +156,6 @@ fn snapshot_error(app: impl App) -> String {
 }
 
 #[tokio::test]
-async fn the_check_of_snapshots_can_be_turned_off() {
-    let dir = tempfile::tempdir().unwrap();
-    let node = within(quorate::builder(dir.path()).verify_snapshots(false).start(EMPTY)).await.unwrap();
-    node.propose(Spoil::Price).await.unwrap_err();
-    node.raft().snapshot().await.unwrap();
-    node.shutdown().await;
-
-    let error = open(&dir, EMPTY).await.unwrap_err();
-    assert!(matches!(error, Error::Stopped(quorate::Stopped::StateChanged { .. })), "{error}");
-    for stops in [false, true] {
-        let node = within(quorate::builder(dir.path()).stop_on_divergence(stops).start(EMPTY)).await.unwrap();
-        assert_eq!(node.read(|shop| shop.prices["tea\n"].clone()).await.unwrap(), Price::Full { cents: 9 });
-        node.shutdown().await;
-    }
-}
-
-#[tokio::test]
 async fn an_initial_state_that_cannot_be_read_back_still_serves() {
     let (dir, log) = (tempfile::tempdir().unwrap(), Log::capture());
     for _ in 0..2 {
@@ -183,21 +166,31 @@ async fn an_initial_state_that_cannot_be_read_back_still_serves() {
     assert!(log.contains("the initial state cannot be replicated"));
 }
 
-#[tokio::test]
-async fn a_set_that_is_serialized_as_a_list_keeps_working() {
-    let (site, mut state) = (Site::new(3), NONE);
-    // With two items, a majority has the same order by chance.
-    for (size, with_snapshot) in [(2, true), (50, false), (50, true), (0, false)] {
-        let nodes = site.start_each(|builder| builder, |_| Cell(NONE)).await;
-        let next = Any::Set(Set((0..size).collect()));
-        assert_eq!(nodes[0].propose(next.clone()).await.unwrap(), std::mem::replace(&mut state, next));
-        if with_snapshot {
-            nodes[0].raft().snapshot().await.unwrap();
-        } else if size > 0 {
-            nodes[0].backup(site.root.path().join("backup")).await.unwrap();
-            assert!(!nodes[0].status().await.is_diverged);
+#[tokio::test(start_paused = true)]
+async fn a_set_that_is_serialized_as_a_list_is_an_error_that_names_the_field() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Tagged {
+        tags: Set,
+    }
+
+    for size in [1, 3] {
+        let start = |builder: quorate::Builder, _| builder.start(Cell(Tagged { tags: Set([].into()) }));
+        let cluster = quorate::testing::Cluster::start_with(size, start).await.unwrap();
+        let node = cluster.node(0);
+        let result = node.propose(Tagged { tags: Set((0..50).collect()) }).await.map(drop);
+
+        // A sole voter fails the command. The members of a cluster find it out at their next comparison.
+        if size == 1 {
+            assert!(
+                matches!(&result, Err(Error::Panicked { why, .. }) if why.contains("`tags")),
+                "{result:?}"
+            );
+            assert!(node.read(|cell| cell.0.tags.0.is_empty()).await.unwrap());
+        } else {
+            let names_field = |problem: &quorate::Problem| problem.to_string().contains("`tags");
+            until(async || node.status().await.problems.iter().any(names_field)).await;
+            until(async || matches!(node.read(|_| ()).await, Err(Error::Unavailable(_)))).await;
         }
-        stop_all(&nodes).await;
     }
 }
 

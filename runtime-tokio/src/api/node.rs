@@ -15,7 +15,8 @@ use crate::{
     divergence::{Agreement, Divergence},
     feed::Feed,
     request::{
-        BackupState, CommitObserver, InitialState, Retry, Shared, inbox::DriverStatus, pending::AdminOp,
+        Answerer, BackupState, CommitObserver, InitialState, Retry, Shared, inbox::DriverStatus,
+        pending::AdminOp,
     },
     snapshot::{SnapshotCounts, SnapshotGuard, SnapshotProgress},
     transport::BoxFuture,
@@ -214,6 +215,18 @@ impl<S: StateMachine> Node<S> {
     pub fn follow_log(&self, bytes: usize, on_commit: CommitObserver) {
         self.shared().recent.retain(bytes);
         self.shared().on_commit.get_or_init(|| on_commit);
+    }
+
+    /// Sets what answers [`Node::ask_peer`] on this node, with at least one byte. Only the first call counts.
+    #[doc(hidden)]
+    pub fn answer_peers(&self, answerer: Answerer) {
+        self.shared().answerer.get_or_init(|| answerer);
+    }
+
+    /// Returns a member's answer to `question`, or `None` if it has none or cannot be reached. The caller sets the timeout.
+    #[doc(hidden)]
+    pub fn ask_peer(&self, peer: NodeId, question: &[u8]) -> BoxFuture<Option<bytes::Bytes>> {
+        self.shared().ask_peer(peer, question)
     }
 
     /// Replaces the state with a snapshot at or after `least` from one of `sources`, and applies the log again from

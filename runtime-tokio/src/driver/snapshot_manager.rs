@@ -277,7 +277,7 @@ impl SnapshotManager {
             self.compaction.log.attempted(elapsed, self.min_pause.max(RETRY * 5));
         }
 
-        // A state that may be wrong is stored only on request (decision 51).
+        // A state that may be wrong is stored only on request (decision 67).
         let is_requested = !self.requested.is_empty();
         if !is_requested && self.is_in_doubt() {
             return;
@@ -730,7 +730,7 @@ async fn freeze_and_write(
         Equal | Greater => {}
     }
 
-    // The guard keeps a doubtful state from being stored (decision 51). A marker has no state.
+    // The guard keeps a doubtful state from being stored (decision 67). A marker has no state.
     if !is_marker {
         tokio::select! {
             biased;

@@ -79,6 +79,10 @@ impl GroupHandle for Shared {
                 return Ok(Bytes::new());
             }
 
+            if let Some(question) = request.strip_prefix(&Kind::Question.head()) {
+                return Ok(self.answerer.get().map_or_else(Bytes::new, |answer| answer(question)));
+            }
+
             // Every other request is a proposal.
             let ForwardedProposal { ticket, command, trace } = match ForwardedProposal::decode(request) {
                 Ok(proposal) => proposal,

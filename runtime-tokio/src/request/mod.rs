@@ -43,5 +43,5 @@ pub(crate) mod tickets;
 pub(crate) use backup::BackupState;
 pub(crate) use propose::Retry;
 pub use rebuild::InitialState;
-pub(crate) use state::{CommitObserver, Shared, Stamp};
+pub(crate) use state::{Answerer, CommitObserver, Shared, Stamp};
 pub use tickets::Resend;

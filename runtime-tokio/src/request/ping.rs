@@ -1,4 +1,4 @@
-//! Finds out which peers a node can exchange messages with.
+//! Finds out which peers a node can exchange messages with, and asks them questions.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,9 +7,16 @@ use quorate_core::NodeId;
 use tokio::{task::JoinSet, time::timeout};
 
 use super::Shared;
-use crate::transport::forward::Kind;
+use crate::transport::{BoxFuture, forward::Kind};
 
 impl Shared {
+    /// Implements [`Node::ask_peer`](crate::Node::ask_peer).
+    pub(crate) fn ask_peer(&self, peer: NodeId, question: &[u8]) -> BoxFuture<Option<Bytes>> {
+        let request = Bytes::from([&Kind::Question.head()[..], question].concat());
+        let response = self.host.transport.as_ref().map(|it| it.forward(self.group, peer, request));
+        Box::pin(async move { response?.await.ok().filter(|answer| !answer.is_empty()) })
+    }
+
     /// Implements [`Node::reachable_peers`](crate::Node::reachable_peers).
     pub(crate) async fn reachable_peers(self: Arc<Self>, limit: Duration) -> Vec<NodeId> {
         let Some(transport) = &self.host.transport else { return Vec::new() };

@@ -1,4 +1,4 @@
-//! Takes the state of a running node back to its own snapshot, and applies its log again (decision 53).
+//! Takes the state of a running node back to its own snapshot, and applies its log again (decision 67).
 
 use std::sync::{Arc, Mutex, PoisonError};
 

@@ -1,4 +1,4 @@
-//! Replaces the state of a running node with a peer's (decision 51).
+//! Replaces the state of a running node with a peer's (decision 67).
 //!
 //! The log is sound, so the core goes on as before. Only the state machine goes back to the peer's snapshot, and applies
 //! the entries after it again.

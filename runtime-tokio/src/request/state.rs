@@ -45,6 +45,9 @@ pub(crate) type Stamp = Box<dyn Fn(Bytes) -> Bytes + Send + Sync>;
 /// See [`Node::follow_log`](crate::Node::follow_log).
 pub(crate) type CommitObserver = Box<dyn Fn(RangeInclusive<Index>, Option<Instant>) + Send + Sync>;
 
+/// See [`Node::answer_peers`](crate::Node::answer_peers).
+pub(crate) type Answerer = Box<dyn Fn(&[u8]) -> bytes::Bytes + Send + Sync>;
+
 /// The state that a group's handles, driver, workers and transport share.
 pub(crate) struct Shared {
     pub(crate) host: Arc<host::Shared>,
@@ -71,6 +74,7 @@ pub(crate) struct Shared {
     /// Set before the group receives traffic, if at all.
     pub(crate) guard: Arc<OnceLock<Arc<dyn SnapshotGuard>>>,
     pub(crate) on_commit: OnceLock<CommitObserver>,
+    pub(crate) answerer: OnceLock<Answerer>,
     /// Has a clone for each snapshot that a peer waits for.
     pub(super) waiting_peers: Arc<()>,
     /// The time spent writing snapshots, including those that failed.
@@ -140,6 +144,7 @@ impl Shared {
             stamp: OnceLock::new(),
             guard: Arc::default(),
             on_commit: OnceLock::new(),
+            answerer: OnceLock::new(),
             waiting_peers: Arc::default(),
             writing_time: Mutex::default(),
             snapshot_fetches: Arc::default(),

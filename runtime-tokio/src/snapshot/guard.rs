@@ -1,4 +1,4 @@
-//! [`SnapshotGuard`]: lets the layer above keep a doubtful state from being stored or passed on (decision 51).
+//! [`SnapshotGuard`]: lets the layer above keep a doubtful state from being stored or passed on (decision 67).
 
 use std::{future::ready, time::Duration};
 

@@ -43,6 +43,8 @@ pub(crate) enum Kind {
     Ticketed = 6,
     /// Asks only for a response.
     Ping = 7,
+    /// A question for the layer above the runtime.
+    Question = 8,
 }
 
 impl Kind {

@@ -7,8 +7,10 @@ use std::{
 };
 
 use quorate_core::Frozen;
-use quorate_storage_redb::ArchiveHeader;
+use quorate_runtime_tokio::FreezeError;
+use quorate_storage_redb::{ArchiveHeader, Identity};
 use quorate_transport_quic::ClusterId;
+use tokio::time::{Instant, timeout_at};
 use tracing::info;
 
 use super::directory::time_in_name;
@@ -22,6 +24,9 @@ pub(crate) const BEFORE_SWITCH: &str = "before-version-";
 pub(crate) const DIVERGED: &str = "diverged-at-";
 const REQUESTED: &str = "requested-";
 const EXTENSION: &str = ".backup";
+
+/// A backup waits this many ticks for a moment at which no failed step awaits its verdict.
+const VERDICT_TICKS: u32 = 10;
 
 /// The files `PREFIXNUMBER.backup` in a directory, of which the newest are kept.
 #[derive(Clone, Debug)]
@@ -81,8 +86,42 @@ impl Operations {
         .await;
     }
 
+    /// Returns a state with every write that any node has acknowledged. Every kind of backup begins here.
     pub(crate) async fn freeze(&self, source: Source) -> Result<(ArchiveHeader, Box<dyn Frozen>)> {
-        backup_file::freeze(&self.raft, self.members.cluster, source).await
+        let deadline = Instant::now() + self.tick * VERDICT_TICKS;
+        let Some(application) = self.application() else { return self.try_freeze(source, || true).await };
+        loop {
+            let before = application.spoiled_copies();
+            let is_usable = || application.spoiled_copies() == before;
+
+            let result = self.try_freeze(source, is_usable).await;
+            let may_work_later = result.is_err() && !is_usable() && Instant::now() < deadline;
+            if !may_work_later || timeout_at(deadline, application.until_copyable()).await.is_err() {
+                return result;
+            }
+        }
+    }
+
+    async fn try_freeze(
+        &self,
+        source: Source,
+        is_usable: impl Fn() -> bool,
+    ) -> Result<(ArchiveHeader, Box<dyn Frozen>)> {
+        let (snapshot, state) = self.raft.freeze().await.map_err(|error| match error {
+            FreezeError::Read(error) => error.into(),
+            FreezeError::Unsupported => Error::Refused(error.to_string()),
+        })?;
+
+        let refused = |why: &str| Error::Unavailable(format!("no backup was written: {why}"));
+        if !is_usable() {
+            return Err(refused("a failed step awaits its verdict"));
+        }
+        if source == Source::Confirmed {
+            self.raft.approve_backup(snapshot.last.index).await.map_err(|why| refused(&why))?;
+        }
+
+        let identity = Identity { cluster: self.members.cluster.into(), node: self.raft.id() };
+        Ok((ArchiveHeader { identity, group: self.raft.group(), snapshot }, state))
     }
 
     /// Writes a state to the file of `series` with this `number`, and then removes the oldest. Returns that file.

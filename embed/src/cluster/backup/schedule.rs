@@ -8,7 +8,6 @@ use std::{
 };
 
 use quorate_core::NodeId;
-use quorate_runtime_tokio::{self as runtime, AnyMachine};
 use quorate_storage_redb::RedbStore;
 use tokio::{
     sync::watch,
@@ -19,7 +18,7 @@ use tracing::{info, warn};
 use super::directory::{self, Files};
 use crate::{
     cluster::{DiskSpace, Operations},
-    env::backup_file::{Source, blocking, freeze},
+    env::backup_file::{Source, blocking},
     error::{Error, Result},
     problem::{Problem, ProblemKind},
 };
@@ -128,7 +127,7 @@ impl Schedule {
         let _stopped = raft.until_led().await;
         loop {
             let began = Instant::now();
-            match runner.take(raft, cluster).await {
+            match runner.take(operations).await {
                 Ok(()) => sleep_until(began + interval).await,
                 Err(error) => runner.back_off(&error).await,
             }
@@ -164,12 +163,12 @@ impl Runner {
     }
 
     /// Takes one backup.
-    async fn take(&self, raft: &runtime::Node<AnyMachine>, cluster: u64) -> Result<()> {
+    async fn take(&self, operations: &Operations) -> Result<()> {
         // This comes first, so that a mount that already hangs does not pin a copy of the state.
         self.access(Files::remove_leftovers).await?;
 
         let time = SystemTime::now();
-        let (header, state) = freeze(raft, cluster, Source::Confirmed).await?;
+        let (header, state) = operations.freeze(Source::Confirmed).await?;
         let state = self.space.leave_room(&self.schedule.dir, state);
         let files = self.files.clone();
         let file = blocking(move || files.write(&header, &*state, time)).await?;

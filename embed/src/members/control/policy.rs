@@ -136,7 +136,7 @@ fn decide_promotion(id: NodeId, learners: Learners<'_>, leader: &NodeStatus) -> 
         return Decision::Refuse(MembershipError::NotLearner);
     }
 
-    // A voter that lags could hold up commits (dissertation 4.2.1). Only a confirmed state gets a vote (decision 51).
+    // A voter that lags could hold up commits (dissertation 4.2.1). Only a confirmed state gets a vote (decision 67).
     if is_in_sync(leader, id) && learners.may_vote(id.0) {
         Decision::Change(ChangeOp::Promote(id))
     } else {

@@ -6,21 +6,18 @@ use crate::{archive::Host, confirm::Step, env::space::Space, node::shared::NodeS
 
 pub(in crate::node) struct NodeHost {
     node: Arc<NodeShared>,
-    /// The log up to here may come from a release that has been rolled back.
-    adopted_at: u64,
 }
 
 impl NodeHost {
-    pub(in crate::node) fn new(node: Arc<NodeShared>) -> Self {
-        let adopted_at = if node.policy.adopts { node.raft.progress().borrow().applied.0 } else { 0 };
-        Self { node, adopted_at }
+    pub(in crate::node) const fn new(node: Arc<NodeShared>) -> Self {
+        Self { node }
     }
 }
 
 impl Host for NodeHost {
     fn replaced_at(&self) -> u64 {
-        let obsolete = self.node.monitor.standing().count.obsolete;
-        obsolete.max(self.adopted_at)
+        let count = &self.node.monitor.standing().count;
+        count.obsolete.max(count.rolled_back_at)
     }
 
     fn failed_steps(&self, first: u64, last: u64) -> Option<Vec<Step>> {

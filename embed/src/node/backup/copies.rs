@@ -33,7 +33,7 @@ impl NodeShared {
         warn!(node = %self.raft.id(), why, "using the backup directory for the backup before the switch");
 
         // Other clusters may share that directory.
-        save(dir, format!("{}-{BEFORE_SWITCH}", ClusterId(self.cluster))).await
+        save(dir, format!("{}-{BEFORE_SWITCH}", ClusterId(self.operations.cluster()))).await
     }
 
     /// Replaces that backup with the very `state` that was switched, which has the commands since, and archives it.

@@ -2,8 +2,10 @@
 
 mod archive;
 mod copies;
+mod keep;
 mod recovery;
 
 pub(super) use archive::NodeHost;
+pub use keep::keep_state;
 pub(crate) use recovery::holds_application;
 pub use recovery::{Recovery, verify_state};

@@ -14,13 +14,14 @@ use crate::{
         self,
         codec::Declined,
         envelope::Envelope,
-        names::{self, Names, Variant},
+        names::{self, Application},
     },
     state::{
         Context, Engine, OnDisk, Replicate, Typed,
         adapter::{Adapter, Failure, Kind, Parts, Reading, SinksRef, Switch, Verdict},
         executor::Executor,
         keys::{KeyStore, Keys},
+        recode::Recoder,
         rehearsal,
         replicate::Sealed,
     },
@@ -71,17 +72,15 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         }
     }
 
-    fn names() -> Names {
-        Names::of::<E::Command, ()>()
+    fn names() -> Application {
+        Application::of::<E::Command, ()>()
     }
 
     fn variant_of(command: &E::Command) -> Option<String> {
         names::leading_variants(command)
     }
 
-    fn has_variant(command: &E::Command, variant: &Variant) -> bool {
-        variant.is_in(command)
-    }
+    const RECODER: Option<Recoder> = Some(Recoder::of::<E::Command>());
 
     fn begin_read<R: Send + 'static>(
         machine: &DiskMachine<E>,
@@ -162,8 +161,12 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         Ok(())
     }
 
-    fn check_timers(machine: &DiskMachine<E>) -> Result<(), String> {
-        rehearsal::check_timers::<OnDisk<E>>(&machine.executor.timing, false)
+    fn is_cheap_to_hash(_: &DiskMachine<E>) -> bool {
+        true
+    }
+
+    fn check_timers(machine: &DiskMachine<E>, checks_values: bool) -> Result<(), String> {
+        rehearsal::check_timers::<OnDisk<E>>(&machine.executor.timing, checks_values)
     }
 
     fn check_release(
@@ -192,8 +195,7 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
     }
 
     fn configure(machine: &mut DiskMachine<E>, settings: Settings) {
-        machine.executor.version = settings.version;
-        machine.executor.floor = settings.floor;
+        machine.executor.configure(settings);
         if let Some(managed) = machine.opened.engine.managed_mut() {
             managed.configure(settings);
         }
@@ -213,6 +215,8 @@ fn step_failure(dir: &EngineDir, error: &StateError) -> Failure {
     match error.downcast_ref() {
         Some(Rejected::Encode(why)) => Failure::Refused(why.clone()),
         Some(Rejected::Declined(declined)) => Failure::Declined(declined.clone()),
+        // That is a bug in the release, and another one may succeed.
+        Some(Rejected::Misfit(why)) => Failure::Failed(format!("has failed, because {why}")),
         _ => Failure::Fatal(dir.fail(error).to_string()),
     }
 }

@@ -82,12 +82,6 @@ impl<E: Engine> DiskMachine<E> {
 
     /// See [`Adapter::check_release`](crate::state::Adapter::check_release).
     pub(super) fn check_release(&self, check: Check, switch: Option<Switch>) -> Option<BoxFuture<Verdict>> {
-        let managed = self.opened.engine.managed()?;
-        let needs_declared_tables = !matches!(check, Check::RecentSteps);
-        if needs_declared_tables && !managed.declares_tables() {
-            return None;
-        }
-
         let mut current = self.opened.scratch()?;
         let mut migrated = self.opened.scratch()?;
         let executor = self.executor.clone();

@@ -31,7 +31,8 @@ const READERS: usize = 64;
 pub(crate) enum Rejected {
     #[error("{0}")]
     Encode(String),
-    /// A type does not fit the rows. That is no command's result, because another release may be able to read them.
+    /// A type does not fit the rows, or two executions differ. That is no command's result, because another release may
+    /// succeed.
     #[error("{0}")]
     Misfit(String),
     #[error("{0}")]

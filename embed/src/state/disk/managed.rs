@@ -11,7 +11,7 @@ use std::sync::Arc;
 use quorate_core::StateError;
 
 pub(crate) use crate::env::space::Usage;
-use crate::state::{Flag, keys::KeyStore};
+use crate::state::{Flag, Floor, Repeat, keys::KeyStore};
 
 /// An engine that implements this can also be replaced while it is damaged, so its node need not stop.
 pub trait Managed {
@@ -36,8 +36,6 @@ pub trait Managed {
     /// Builds the indexes that a recovery has left out.
     fn rebuild_indexes(&mut self) -> Result<(), StateError>;
 
-    fn declares_tables(&self) -> bool;
-
     /// Checks the release against a scratch copy of the state.
     ///
     /// # Errors
@@ -53,9 +51,16 @@ pub struct Settings {
     pub(crate) version: u32,
     /// Whether the entries follow the [`legacy`](crate::legacy) rules of a log without confirmations.
     pub(crate) is_legacy: bool,
+    /// Whether a timer that fails is dropped, as in the entries of all earlier releases.
+    pub(crate) drops_failed_timers: bool,
     /// Whether a voter's disk is nearly full.
     pub(crate) is_out_of_space: bool,
-    pub(crate) floor: crate::state::Floor,
+    pub(crate) floor: Floor,
+    pub(crate) repeats: Repeat,
+    /// Whether the steps' outcomes are hashed, for the record of a sole voter.
+    pub(crate) hashes_outcomes: bool,
+    /// The operator has said that this release need not reproduce the steps so far.
+    pub(crate) has_other_past: bool,
 }
 
 #[derive(Clone, Copy)]

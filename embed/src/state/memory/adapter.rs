@@ -4,13 +4,13 @@ use bytes::Bytes;
 use quorate_core::Entry;
 use quorate_core::LogId;
 
-use super::{Machine, fallback::Fallback, snapshot};
+use super::{Machine, snapshot};
 use crate::{
     error::{Error, Result},
     format::{
         self, CodecError,
         envelope::Envelope,
-        names::{self, Names, Variant},
+        names::{self, Application},
     },
     problem::catch,
     state::adapter::Trial,
@@ -19,6 +19,7 @@ use crate::{
         adapter::{Adapter, Failure, Kind, Parts, Reading, SinksRef, Switch},
         disk::Settings,
         executor::Executor,
+        recode::Recoder,
         rehearsal,
         replicate::Sealed,
     },
@@ -77,17 +78,15 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
         format::decode(&reply).map_err(|error| Error::Reply(error.to_string()))
     }
 
-    fn names() -> Names {
-        Names::of::<A::Command, A>()
+    fn names() -> Application {
+        Application::of::<A::Command, A>()
     }
 
     fn variant_of(command: &A::Command) -> Option<String> {
         names::leading_variants(command)
     }
 
-    fn has_variant(command: &A::Command, variant: &Variant) -> bool {
-        variant.is_in(command)
-    }
+    const RECODER: Option<Recoder> = Some(Recoder::of::<A::Command>());
 
     fn begin_read<R>(machine: &Machine<A>, read: impl FnOnce(&A) -> R) -> Reading<R> {
         Reading::Done(read(&machine.app))
@@ -110,7 +109,7 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
     }
 
     fn switch_version(machine: &mut Machine<A>, switch: Switch) {
-        machine.fallback = Fallback::NONE;
+        machine.forget_copies();
         machine.executor.migrate::<A>(&mut machine.app, switch, None);
     }
 
@@ -118,30 +117,26 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
         let mut copy = machine.app.clone();
         rehearsal::migrate::<A>(&machine.executor, &mut copy, switch.clone())?;
 
-        // Unlike a clone, a decoded copy has hash maps with other orders. Different hashes prove nothing if even equal
-        // states have them.
+        // Unlike a clone, a decoded copy has hash maps with other orders.
         if twice
             && let Ok(bytes) = format::encode(&machine.app)
             && let Ok(second) = format::decode(&bytes)
             && let Err(why) = rehearsal::repeat::<A>(&machine.executor, second, switch, &copy)
-            && !snapshot::has_arbitrary_hash(&copy)
         {
             return Err(why);
         }
 
-        if machine.snapshots.verify {
-            snapshot::read_back(&copy)
-                .map_err(|error| format!("the migrated state would not survive a restart: {error}"))?;
-        }
+        snapshot::read_back(&copy)
+            .map_err(|error| format!("the migrated state would not survive a restart: {error}"))?;
         Ok(())
     }
 
-    fn check_timers(machine: &Machine<A>) -> Result<(), String> {
-        rehearsal::check_timers::<A>(&machine.executor.timing, false)
+    fn check_timers(machine: &Machine<A>, checks_values: bool) -> Result<(), String> {
+        rehearsal::check_timers::<A>(&machine.executor.timing, checks_values)
     }
 
     fn reset_clock(machine: &mut Machine<A>, entry: LogId, envelope: Envelope) {
-        machine.fallback = Fallback::NONE;
+        machine.forget_copies();
         machine.executor.reset_clock::<A>(entry, envelope);
     }
 
@@ -150,16 +145,20 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
     }
 
     fn configure(machine: &mut Machine<A>, settings: Settings) {
-        machine.executor.version = settings.version;
-        machine.executor.floor = settings.floor;
+        machine.executor.configure(settings);
+        machine.repeats = settings.repeats;
     }
 
     fn export(machine: &Machine<A>) -> Result<Bytes, CodecError> {
         snapshot::read_back(&machine.app).map(|(bytes, _)| bytes)
     }
 
-    fn has_arbitrary_hash(machine: &Machine<A>) -> bool {
-        snapshot::has_arbitrary_hash(&machine.app)
+    fn arbitrary_field(machine: &Machine<A>) -> Option<String> {
+        snapshot::arbitrary_field(&machine.app)
+    }
+
+    fn is_cheap_to_hash(machine: &Machine<A>) -> bool {
+        machine.second.was_fresh
     }
 
     fn parts(machine: &Machine<A>) -> Option<Parts<&Executor, &A>> {
@@ -167,7 +166,7 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
     }
 
     fn parts_mut(machine: &mut Machine<A>) -> Option<Parts<&mut Executor, &mut A>> {
-        machine.fallback = Fallback::NONE;
+        machine.forget_copies();
         Some(Parts { executor: &mut machine.executor, target: &mut machine.app })
     }
 }

@@ -1,4 +1,4 @@
-//! [`Fallback`]: a recent clone of a state in memory, from which a failed step is quickly undone (decision 53).
+//! [`Fallback`]: a recent clone of a state in memory, from which a failed step is quickly undone (decision 67).
 
 use std::{fmt, time::Duration};
 

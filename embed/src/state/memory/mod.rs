@@ -2,15 +2,17 @@
 
 mod adapter;
 mod fallback;
+mod second;
 mod snapshot;
 
 use bytes::Bytes;
 use quorate_core::{Entry, Frozen, Source, StateError, StateMachine};
 use tokio::time::Instant;
 
-use super::{executor::Executor, failures::Failures, service::Service, sinks::Sinks};
+use super::{Repeat, executor::Executor, failures::Failures, service::Service, sinks::Sinks};
 use crate::{format::envelope::Envelope, problem::catch};
 use fallback::Fallback;
+use second::{Repeating, Second};
 use snapshot::{FrozenApp, SnapshotOptions};
 
 /// Decoding a larger command takes too long to do inline.
@@ -32,6 +34,8 @@ pub struct Machine<A> {
     pub(crate) executor: Executor,
     pub(crate) snapshots: SnapshotOptions,
     fallback: Fallback<A>,
+    second: Second<A>,
+    repeats: Repeat,
 }
 
 impl<A> Machine<A> {
@@ -42,6 +46,8 @@ impl<A> Machine<A> {
             executor: Executor::NEW,
             snapshots: SnapshotOptions::STANDALONE,
             fallback: Fallback::NONE,
+            second: Second::NONE,
+            repeats: Repeat::None,
         }
     }
 
@@ -57,6 +63,23 @@ impl<S: Service> Machine<S> {
         self
     }
 
+    /// Drops the copies of the state, which is about to change outside a step.
+    fn forget_copies(&mut self) {
+        self.fallback = Fallback::NONE;
+        self.second.forget();
+    }
+
+    fn run_steps(&mut self, entry: &Entry, is_heard: bool) -> Bytes {
+        let Some(sinks) = self.executor.sinks::<S>().filter(|_| self.repeats != Repeat::None) else {
+            self.second.forget();
+            return self.executor.execute::<S>(&mut self.app, entry, is_heard);
+        };
+
+        let monitor = sinks.monitor.clone();
+        let mut repeating = Repeating { second: &mut self.second, repeats: self.repeats, monitor };
+        self.executor.execute_with::<S>(&mut self.app, entry, is_heard, None, Some(&mut repeating))
+    }
+
     fn execute(&mut self, entry: &Entry, is_heard: bool) -> Bytes {
         // If a step of this entry has failed before, the state is saved first. Otherwise each further panic in the
         // entry would need a rebuild of its own.
@@ -68,7 +91,7 @@ impl<S: Service> Machine<S> {
         }
 
         let began = if self.fallback.is_active() { Some(Instant::now()) } else { None };
-        let reply = self.executor.execute::<S>(&mut self.app, entry, is_heard);
+        let reply = self.run_steps(entry, is_heard);
 
         if let Some(sinks) = self.executor.sinks::<S>()
             && sinks.monitor.failures.has_new()
@@ -96,7 +119,7 @@ impl<S: Service> Machine<S> {
             }
 
             failures.is_state_broken.set(false);
-            reply = self.executor.execute::<S>(&mut self.app, entry, true);
+            reply = self.run_steps(entry, true);
         }
 
         // A corrected release that merely skips a step needs no fallback.
@@ -129,7 +152,7 @@ impl<S: Service> StateMachine for Machine<S> {
         let (envelope, contents) = Envelope::open(&command.payload);
 
         // An entry may have to renew an active fallback, which clones the whole state.
-        if contents.len() > BRIEF_BYTES || self.fallback.is_active() {
+        if contents.len() > BRIEF_BYTES || self.fallback.is_active() || self.second.is_slow(self.repeats) {
             return false;
         }
 
@@ -169,8 +192,9 @@ impl<S: Service> StateMachine for Machine<S> {
     }
 
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
-        self.fallback = Fallback::NONE;
-        let (app, timing) = snapshot::restore(state, self.snapshots)?;
+        self.forget_copies();
+        let is_accepted = self.executor.sinks::<S>().is_some_and(|sinks| sinks.monitor.is_accepting.get());
+        let (app, timing) = snapshot::restore(state, self.snapshots.enforce_hash && !is_accepted)?;
         self.app = app;
         self.executor.restore::<S>(timing);
         Ok(())

@@ -21,10 +21,10 @@ use crate::{
         stream::{BUFFER_BYTES, Stream, stream},
     },
     legacy,
-    state::{Service, Timing},
+    state::{Service, Timing, repeat::name_difference},
 };
 
-/// The fewest and the most copies that [`varies`] decodes. Two copies of a map with two entries have the same order half
+/// The fewest and the most copies that [`varying_copies`] decodes. Two copies of a map with two entries have the same order half
 /// of the time.
 const MIN_COPIES: usize = 4;
 const MAX_COPIES: usize = 32;
@@ -34,9 +34,7 @@ const COPIES_BYTES: usize = 16 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SnapshotOptions {
-    /// Read the state back before writing it.
-    pub(crate) verify: bool,
-    /// Store the hash of a verified state, so that a release that reads it differently notices.
+    /// Store the hash of the state, so that a release that reads it differently notices.
     pub(crate) store_hash: bool,
     /// Refuse a snapshot whose state has another hash than the stored one, instead of logging that.
     pub(crate) enforce_hash: bool,
@@ -44,7 +42,7 @@ pub(crate) struct SnapshotOptions {
 
 impl SnapshotOptions {
     /// The options of a machine without a node.
-    pub(super) const STANDALONE: Self = Self { verify: true, store_hash: false, enforce_hash: true };
+    pub(super) const STANDALONE: Self = Self { store_hash: false, enforce_hash: true };
 }
 
 pub(super) struct FrozenApp<A> {
@@ -55,20 +53,14 @@ pub(super) struct FrozenApp<A> {
 
 impl<A: Service> Frozen for FrozenApp<A> {
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
-        let SnapshotOptions { verify, store_hash, .. } = self.options;
-        if !verify {
-            return stream(out, |out| {
-                self.timing.write(out)?;
-                Ok(codec::write(&self.app, out)?)
-            });
-        }
-
         let (chunks, hash) = read_back_in_chunks(&self.app).map_err(|error| {
             format!("the log is kept, because the state would not survive a restart: {error}")
         })?;
 
         stream(out, |out| Ok(self.timing.write(out)?))?;
-        if store_hash && let Some(hash) = hash {
+        if self.options.store_hash
+            && let Some(hash) = hash
+        {
             out.put(&[&[SPLIT_HASH][..], &hash.encode_length_delimited_to_vec()].concat())?;
         }
         chunks.write_to(out)
@@ -97,7 +89,7 @@ pub(super) fn read_back<A: Service>(app: &A) -> Result<(Bytes, Option<StateHash>
     let bytes = Bytes::from(bytes);
 
     // A list may change its order only if that order is arbitrary, as when it comes from a `HashMap`.
-    if is_reordered && !varies(&bytes, |copy: &A| Fingerprint::of(copy).ok()) {
+    if is_reordered && varying_copies(&bytes, |copy: &A| Fingerprint::of(copy).ok()).is_none() {
         return Err(codec::altered(app, &copy));
     }
 
@@ -106,13 +98,10 @@ pub(super) fn read_back<A: Service>(app: &A) -> Result<(Bytes, Option<StateHash>
         return Ok((bytes, hash));
     }
 
-    // A hash that differs even between equal copies proves nothing, and is not worth storing.
-    if varies(&bytes, A::state_hash) {
-        return Ok((bytes, None));
-    }
-    Err(CodecError::Encode(
-        "its `state_hash` changes when it is decoded; check for `#[serde(skip)]` fields".into(),
-    ))
+    Err(CodecError::Encode(match arbitrary_field(app) {
+        Some(field) => format!("{field} changes its `state_hash`; sort it, or override that"),
+        None => "its `state_hash` changes when it is decoded; check for `#[serde(skip)]` fields".into(),
+    }))
 }
 
 /// Returns about the size of a snapshot, or `None` if the state cannot be encoded.
@@ -138,25 +127,21 @@ fn hash_of<A: Service>(app: &A) -> Option<StateHash> {
     StateHash::of(|| app.state_hash())
 }
 
-/// Returns whether equal copies of `app` have different hashes, and logs an error if so.
-pub(super) fn has_arbitrary_hash<A: Service>(app: &A) -> bool {
-    let is_arbitrary = codec::encode(app).is_ok_and(|bytes| varies(&bytes, A::state_hash));
-    if is_arbitrary {
-        error!(
-            "equal states have different hashes, so a changed state cannot be detected. If a hash map or hash set \
-             is converted to a `Vec` for serialization, sort it; or else override `state_hash`"
-        );
-    }
-    is_arbitrary
+/// Names a field whose hash differs between equal copies of `app`, as that of a hash set which is serialized as a `Vec`.
+pub(super) fn arbitrary_field<A: Service>(app: &A) -> Option<String> {
+    let (first, other) = varying_copies(&codec::encode(app).ok()?, A::state_hash)?;
+    Some(format!("the arbitrary order of {}", name_difference(&first, &other, "the state")))
 }
 
-/// Returns whether `measure` differs between decodings of `bytes`, as the order of a `HashMap` does.
-fn varies<A: Service, T: PartialEq>(bytes: &[u8], measure: impl Fn(&A) -> T) -> bool {
-    let copies = (COPIES_BYTES / bytes.len().max(1)).clamp(MIN_COPIES, MAX_COPIES);
-    let mut measures = (0..copies).map(|_| codec::decode(bytes).ok().map(|copy| measure(&copy)));
+/// Returns two decodings of `bytes` between which `measure` differs, as the order of a `HashMap` does.
+fn varying_copies<A: Service, T: PartialEq>(bytes: &[u8], measure: impl Fn(&A) -> T) -> Option<(A, A)> {
+    let count = (COPIES_BYTES / bytes.len().max(1)).clamp(MIN_COPIES, MAX_COPIES);
+    let mut copies = (0..count).map_while(|_| codec::decode(bytes).ok());
 
-    let Some(first) = measures.next() else { return false };
-    measures.any(|other| other != first)
+    let first = copies.next()?;
+    let expected = measure(&first);
+    let other = copies.find(|other| measure(other) != expected)?;
+    Some((first, other))
 }
 
 /// Reads a snapshot.
@@ -165,7 +150,7 @@ fn varies<A: Service, T: PartialEq>(bytes: &[u8], measure: impl Fn(&A) -> T) -> 
 /// [`Stopped::StateChanged`] if the state has another hash than the stored one.
 pub(super) fn restore<A: Service>(
     source: &mut dyn Source,
-    options: SnapshotOptions,
+    enforce_hash: bool,
 ) -> Result<(A, Timing), StateError> {
     let mut stream = Stream::new(source);
     let mut input = BufReader::with_capacity(BUFFER_BYTES, &mut stream as &mut dyn Read);
@@ -197,9 +182,9 @@ pub(super) fn restore<A: Service>(
         None => None,
     };
     let differs = hashes.is_some_and(|(own, stored)| !own.matches(stored));
-    if differs && !has_arbitrary_hash(&app) {
-        let changed = Stopped::StateChanged { index: None, part: None };
-        if options.enforce_hash {
+    if differs {
+        let changed = Stopped::StateChanged { index: None, part: arbitrary_field(&app) };
+        if enforce_hash {
             return Err(changed.into());
         }
         error!("{changed}");

@@ -138,7 +138,11 @@ async fn a_release_that_would_lose_rows_does_not_start() {
 }
 
 #[tokio::test]
-async fn an_index_that_is_not_deterministic_does_not_fail_the_next_start() {
+async fn an_index_that_is_not_deterministic_fails_its_command_and_not_the_next_start() {
     let dir = tempfile::tempdir().unwrap();
-    assert!(run(dir.path(), [Command::FillTagged]).await[0].is_none());
+    let errors = run(dir.path(), [Command::FillTagged]).await;
+    assert!(
+        matches!(&errors[0], Some(Error::Panicked { why, .. }) if why.contains("two executions")),
+        "{errors:?}"
+    );
 }

@@ -5,7 +5,7 @@ use std::{fs, path::Path, time::Duration};
 use quorate::{
     Error, ProblemKind,
     backup::Recovery,
-    tables::{Table, TableApp, Tx},
+    tables::{AnyTable, Table, TableApp, Tx},
     testing::Cluster,
 };
 use tokio::time::sleep;
@@ -177,6 +177,7 @@ async fn a_row_that_is_damaged_on_one_node_can_be_read_on_the_others_although_al
         type Command = u8;
         type Reply = ();
         type Error = ();
+        const TABLES: &'static [&'static dyn AnyTable] = &[&TEXTS];
 
         fn apply(tx: &mut Tx, key: u8) -> Result<(), ()> {
             tx.insert(TEXTS, key, char::from(key).to_string().repeat(10_000));
@@ -264,6 +265,7 @@ async fn a_state_that_is_a_link_stays_on_its_volume() {
     let state = cluster.dir(0).join("state");
     let target = volume.path().join("tables of node 0");
     append(cluster.node(0), 3).await;
+    until_compacted(cluster.node(0)).await;
     cluster.stop(0).await;
 
     copy_dir(&state, &target);

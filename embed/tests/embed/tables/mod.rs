@@ -1,5 +1,6 @@
 //! Tables: commands, reads and upgrades here, and further subjects in the modules.
 
+mod changes;
 mod declared;
 mod example;
 mod files;
@@ -19,7 +20,7 @@ use std::{
 use quorate::{
     Builder, Error, Node, Stopped,
     service::{Context, TimerId},
-    tables::{Table, TableApp, TableService, Tables, Tx, View},
+    tables::{AnyTable, Table, TableApp, TableService, Tables, Tx, View},
     testing::Cluster,
 };
 use serde::{Deserialize, Serialize};
@@ -59,6 +60,7 @@ impl<const VERSION: u32, const STEP: u64> TableService for Journal<VERSION, STEP
     type Error = ();
     type Event = u64;
     const VERSION: u32 = VERSION;
+    const TABLES: &'static [&'static dyn AnyTable] = &[&ROWS, &TIMERS, &LOSSY];
 
     fn apply(tx: &mut Tx, command: Command, cx: &mut Context<Tables<Self>>) -> Result<u64, ()> {
         match command {
@@ -307,6 +309,7 @@ async fn a_node_that_replays_slow_commands_takes_checkpoints_meanwhile() {
         type Command = ();
         type Reply = ();
         type Error = ();
+        const TABLES: &'static [&'static dyn AnyTable] = &[&ROWS];
 
         fn apply(tx: &mut Tx, (): ()) -> Result<(), ()> {
             // The first checkpoint removes this file.
@@ -375,9 +378,32 @@ async fn a_forgotten_version_is_found_although_no_log_is_replayed() {
     }
 
     // The operator accepts the change, and no later start objects to it.
-    let adopt = eager(quorate::builder(dir.path())).adopt_confirmed_state(true);
-    within(adopt.start_tables::<Journal<1, 2>>()).await.unwrap().shutdown().await;
+    quorate::backup::keep_state(dir.path()).unwrap();
+    open::<Journal<1, 2>>(dir.path()).await.unwrap().shutdown().await;
     open::<Journal<1, 2>>(dir.path()).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_status_shows_a_timer_that_returns_an_error() {
+    struct Landlord;
+
+    impl TableService for Landlord {
+        /// Whether it is the timer.
+        type Command = bool;
+        type Reply = ();
+        type Error = String;
+        type Event = ();
+        const TABLES: &'static [&'static dyn AnyTable] = &[];
+
+        fn apply(_: &mut Tx, is_timer: bool, cx: &mut Context<Tables<Self>>) -> Result<(), String> {
+            cx.schedule(Duration::from_secs(1), true);
+            if is_timer { Err("no tenant".into()) } else { Ok(()) }
+        }
+    }
+
+    let cluster = Cluster::start_with(3, |builder, _| builder.start_tables::<Landlord>()).await.unwrap();
+    cluster.node(0).propose(false).await.unwrap().unwrap();
+    until(async || cluster.node(1).status().await.problem.is_some_and(|it| it.contains("no tenant"))).await;
 }
 
 #[tokio::test]

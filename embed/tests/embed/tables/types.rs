@@ -67,7 +67,7 @@ enum Command {
 
 const FILLER: Table<u8, String> = Table::new("filler");
 
-struct Shop<K, V, const VERSION: u32 = 1, const DECLARES: bool = false>(PhantomData<(K, V)>);
+struct Shop<K, V, const VERSION: u32 = 1>(PhantomData<(K, V)>);
 
 trait Id: Key + AsKey<Self> + From<u16> + 'static {}
 impl<K: Key + AsKey<K> + From<u16> + 'static> Id for K {}
@@ -75,16 +75,16 @@ impl<K: Key + AsKey<K> + From<u16> + 'static> Id for K {}
 trait Order: Default + Serialize + DeserializeOwned + 'static {}
 impl<V: Default + Serialize + DeserializeOwned + 'static> Order for V {}
 
-impl<K: Id, V: Order, const VERSION: u32, const DECLARES: bool> Shop<K, V, VERSION, DECLARES> {
+impl<K: Id, V: Order, const VERSION: u32> Shop<K, V, VERSION> {
     const ORDERS: Table<K, V> = Table::new("orders");
 }
 
-impl<K: Id, V: Order, const VERSION: u32, const DECLARES: bool> TableApp for Shop<K, V, VERSION, DECLARES> {
+impl<K: Id, V: Order, const VERSION: u32> TableApp for Shop<K, V, VERSION> {
     type Command = Command;
     type Reply = ();
     type Error = ();
     const VERSION: u32 = VERSION;
-    const TABLES: &'static [&'static dyn AnyTable] = if DECLARES { &[&Self::ORDERS, &FILLER] } else { &[] };
+    const TABLES: &'static [&'static dyn AnyTable] = &[&Self::ORDERS, &FILLER];
 
     fn apply(tx: &mut Tx, command: Command) -> Result<(), ()> {
         match command {
@@ -135,19 +135,22 @@ async fn a_type_that_does_not_fit_fails_its_call_and_names_the_field() {
     let dir = dir.path();
     fill(dir).await;
 
-    for (text, expected) in [
+    let text = misfit::<u32, Renamed>(dir).await;
+    assert!(text.contains("orders[1000] does not fit this release's type: `coupon` would be lost"), "{text}");
+
+    // A start finds what is wrong with the first rows.
+    for (error, expected) in [
+        (open::<Shop<u32, Required>>(dir).await.unwrap_err(), "missing field `note`"),
         (
-            misfit::<u32, Renamed>(dir).await,
-            "orders[1000] does not fit this release's type: `coupon` would be lost",
-        ),
-        (misfit::<u32, Required>(dir).await, "missing field `note`"),
-        (
-            misfit::<i32, First>(dir).await,
+            open::<Shop<i32, First>>(dir).await.unwrap_err(),
             "the table `orders` has other types: its keys are `u32`, not `i32`",
         ),
-        (misfit::<u32, Note>(dir).await, "its values have `paid`, `coupon`, which this type lacks"),
+        (
+            open::<Shop<u32, Note>>(dir).await.unwrap_err(),
+            "its values have `paid`, `coupon`, which this type lacks",
+        ),
     ] {
-        assert!(text.contains(expected), "{text}");
+        assert!(error.to_string().contains(expected), "{error}");
     }
 
     let node = open::<Shop<u32, Aliased>>(dir).await.unwrap();
@@ -174,8 +177,8 @@ async fn declared_tables_are_checked_while_a_rollback_is_possible() {
     fill(dir).await;
 
     for (error, expected) in [
-        (open::<Shop<u32, Renamed, 2, true>>(dir).await.unwrap_err(), "orders[1000]"),
-        (open::<Shop<u32, Required, 1, true>>(dir).await.unwrap_err(), "missing field `note`"),
+        (open::<Shop<u32, Renamed, 2>>(dir).await.unwrap_err(), "orders[1000]"),
+        (open::<Shop<u32, Required, 1>>(dir).await.unwrap_err(), "missing field `note`"),
     ] {
         assert!(
             matches!(&error, Error::Stopped(Stopped::Incompatible { why, .. }) if why.contains(expected)),
@@ -184,7 +187,7 @@ async fn declared_tables_are_checked_while_a_rollback_is_possible() {
     }
 
     open::<Shop<u32, First>>(dir).await.unwrap().shutdown().await;
-    assert_eq!(open::<Shop<u32, WithEnum, 2, true>>(dir).await.unwrap().version(), 2);
+    assert_eq!(open::<Shop<u32, WithEnum, 2>>(dir).await.unwrap().version(), 2);
 }
 
 #[tokio::test]
@@ -198,7 +201,7 @@ async fn a_release_with_a_new_enum_field_agrees_with_the_previous_one_and_can_be
     nodes[2].raft().snapshot().await.unwrap();
     nodes[2].shutdown().await;
 
-    let new = within(eager(site.builder(2)).start_tables::<Shop<u32, WithEnum, 2, true>>()).await.unwrap();
+    let new = within(eager(site.builder(2)).start_tables::<Shop<u32, WithEnum, 2>>()).await.unwrap();
     for id in [1, 2] {
         new.propose(Command::Touch(id)).await.unwrap().unwrap();
     }

@@ -5,14 +5,14 @@ use std::{cell::RefCell, panic::resume_unwind, sync::Arc, time::Duration};
 use quorate::{
     Builder, Error, Replicate,
     service::{Context, Service},
-    tables::{Table, TableService, Tables, Tx, View},
+    tables::{AnyTable, Table, TableService, Tables, Tx, View},
 };
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
     node::AnyNode,
-    till::{Books, CREDIT, TillNode, till_with},
+    till::{Books, CREDIT, Defect, TillNode, till_with},
 };
 
 /// What a step leaves in the credits if it panics and is not undone.
@@ -25,6 +25,7 @@ struct Jams {
     /// If this is set, the time since then decides instead of the command. It differs between replicas and replays, but
     /// not between two runs of a seed.
     origin: Option<Instant>,
+    is_in_both_releases: bool,
     has_panicked: Arc<Notify>,
 }
 
@@ -33,18 +34,23 @@ thread_local! {
 }
 
 /// Prepares a run. Returns what is notified at each panic.
-pub(super) fn prepare(is_by_chance: bool) -> Arc<Notify> {
+pub(super) fn prepare(defect: Defect) -> Arc<Notify> {
     let has_panicked = Arc::new(Notify::new());
-    JAMS.set(Some(Jams { origin: is_by_chance.then(Instant::now), has_panicked: has_panicked.clone() }));
+    JAMS.set(Some(Jams {
+        origin: (defect == Defect::PanicsByChance).then(Instant::now),
+        is_in_both_releases: defect == Defect::PanicsInBoth,
+        has_panicked: has_panicked.clone(),
+    }));
     has_panicked
 }
 
 /// Panics for a third of all numbers, or of all moments.
-fn jam(number: u64) {
+fn jam(number: u64, is_faulty: bool) {
     JAMS.with_borrow(|jams| {
-        let Jams { origin, has_panicked } = jams.as_ref().expect("the workload has prepared the run");
+        let Jams { origin, is_in_both_releases, has_panicked } =
+            jams.as_ref().expect("the workload has prepared the run");
         let draw = origin.map_or(number, |origin| origin.elapsed().as_millis() as u64);
-        if draw.is_multiple_of(3) {
+        if (is_faulty || *is_in_both_releases) && draw.is_multiple_of(3) {
             has_panicked.notify_one();
             // Unlike `panic!`, this prints nothing.
             resume_unwind(Box::new("the till has jammed"));
@@ -84,9 +90,7 @@ where
     };
 
     drawer.set_last_credit(HALF_DONE);
-    if is_faulty {
-        jam(number);
-    }
+    jam(number, is_faulty);
     drawer.set_last_credit(CREDIT)
 }
 
@@ -163,6 +167,7 @@ impl<const IS_FAULTY: bool> TableService for OnTables<IS_FAULTY> {
     type Reply = usize;
     type Error = ();
     type Event = ();
+    const TABLES: &'static [&'static dyn AnyTable] = &[&DEPOSITS, &CREDITS, &COUNT];
 
     fn apply(tx: &mut Tx, payment: Payment, cx: &mut Context<Tables<Self>>) -> Result<usize, ()> {
         Ok(apply(tx, &payment, IS_FAULTY, cx))

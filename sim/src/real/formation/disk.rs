@@ -137,6 +137,17 @@ impl environment::Disk for DataDir {
         format!("{self:?}")
     }
 
+    fn read_note(&self, name: &str) -> Vec<u8> {
+        let host = self.world.hosts.get(self.server.slot);
+        host.and_then(|host| lock(&host.state).notes.get(name).cloned()).unwrap_or_default()
+    }
+
+    fn write_note(&self, name: &str, bytes: &[u8]) {
+        if let Some(host) = self.world.hosts.get(self.server.slot).filter(|_| self.process.is_alive()) {
+            lock(&host.state).notes.insert(name.to_owned(), bytes.to_vec());
+        }
+    }
+
     fn read(&self) -> BoxFuture<io::Result<Option<Vec<u8>>>> {
         self.run(|dir| {
             let Some(file) = dir.mount().open(NODE_FILE)? else { return Ok(None) };

@@ -1,10 +1,13 @@
 //! Starts a node on each server with the same call every time, and restarts it whenever it stops.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
 
 use quorate::{
     Builder, Error, Stopped,
-    cluster::environment::{Environment, Space},
+    cluster::environment::{Environment, KEEP_STATE, Space},
 };
 use quorate_runtime_tokio::{BoxFuture, StopReason};
 use quorate_storage_memory::conformance::Disk;
@@ -13,7 +16,9 @@ use tokio::time::timeout;
 use super::{
     DEFEATS, DIVERGED, OLD_COPIES, OUTDATED, PATIENCE, STATES_LOST,
     bank::Ledger,
+    careless,
     chronicle::Chronicle,
+    credits::Credits,
     disk::{DataDir, delete_store, node_file},
     divergence,
     history::{Directory, History, NodeKey},
@@ -53,6 +58,7 @@ pub(super) struct World {
     pub(super) ledger: Mutex<Ledger>,
     pub(super) rollout: Mutex<Rollout>,
     pub(super) rollback: Mutex<Rollback>,
+    pub(super) credits: Mutex<Credits>,
     pub(super) ambushes: Mutex<Rng>,
     pub(super) restore: Mutex<Option<Restore>>,
     /// The slots whose wall clocks are ahead for a while.
@@ -95,6 +101,10 @@ pub(super) struct HostState {
     pub(super) is_disk_full: bool,
     /// Whether its state was corrupted since the last wipe.
     pub(super) may_have_diverged: bool,
+    /// Whether its last process has stopped because it had another state than the confirmed one.
+    pub(super) has_other_state: bool,
+    /// The small files in its directory that a node writes without a sync.
+    pub(super) notes: BTreeMap<String, Vec<u8>>,
     /// The node, once its start has returned.
     pub(super) running: Option<Running>,
 }
@@ -153,6 +163,7 @@ impl World {
             ledger: Mutex::default(),
             rollout: Mutex::default(),
             rollback: Mutex::default(),
+            credits: Mutex::default(),
             ambushes: Mutex::new(run.rng(Purpose::Faults)),
             restore: Mutex::default(),
             fast_clocks: Mutex::default(),
@@ -200,6 +211,26 @@ impl World {
     pub(super) fn running(&self) -> Vec<Running> {
         let all = self.hosts.iter().filter_map(|host| lock(&host.state).running.clone());
         all.filter(|running| running.process.is_alive()).collect()
+    }
+
+    /// Shuts a host down gracefully, so that it starts `release`.
+    pub(super) fn restart(&self, slot: usize, release: Release) {
+        let mut host = lock(&self.hosts[slot].state);
+        host.release = release;
+        host.running = None;
+        self.hosts[slot].server.process().inspect(|process| process.terminate.set());
+    }
+
+    /// Returns whether the host serves with the release that it should run.
+    pub(super) fn serves(&self, slot: usize) -> bool {
+        let host = lock(&self.hosts[slot].state);
+        host.running.as_ref().is_some_and(|it| it.release == host.release && it.process.is_alive())
+    }
+
+    pub(super) async fn until_serves(&self, slot: usize) {
+        while !self.serves(slot) {
+            sleep(operator::POLL).await;
+        }
     }
 
     pub(super) fn any_running(&self, rng: &mut Rng) -> Option<Running> {
@@ -290,6 +321,11 @@ impl World {
             let process = host.server.boot();
             process.ended.unless(Box::pin(self.serve(slot, &process))).await;
             let ending = Self::ending_of(&process);
+            if process.exit() == Some(Exit::PowerLoss) {
+                // The operator's is synced.
+                lock(&host.state).notes.retain(|name, _| name == KEEP_STATE);
+                lock(&self.credits).lose_record();
+            }
             let exit = host.server.halt();
             self.chronicle.tell(slot, Kind::Stop, ending);
             run.note(|| format!("slot {slot} ends: {exit:?}"));
@@ -321,6 +357,7 @@ impl World {
                 self.chronicle.tell(slot, Kind::Fault, "its data directory is deleted");
                 host.server.drive.restore(&Disk::new());
                 lock(&self.history).wipe(slot);
+                lock(&host.state).notes.clear();
                 lock(&host.state).may_have_diverged = false;
             }
             Mishap::LoseStore => {
@@ -367,8 +404,7 @@ impl World {
             lock(&self.rollout).holdouts.remove(&key);
         }
 
-        let adopts = lock(&self.rollback).adopts(slot);
-        let mut builder = self.builder(&host.server, process, address, peers).adopt_confirmed_state(adopts);
+        let mut builder = self.builder(&host.server, process, address, peers);
         if let Some(file) = lock(&self.restore).as_ref().and_then(|restore| restore.file_for(slot)) {
             builder = builder.restore(file);
         }
@@ -470,7 +506,7 @@ impl World {
         // A timeline numbers the nodes by their hosts.
         let what = format!("node {} in slot {slot} fails: {error}", slot + 1);
         self.run.note(|| what.clone());
-        if rollback::explains(self, slot, release, error) {
+        if rollback::explains(self, slot, release, error) || careless::explains(self, slot, error) {
             return;
         }
 

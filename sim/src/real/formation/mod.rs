@@ -16,6 +16,8 @@
 //! | `operator` | loses data, moves hosts, and repairs only what the nodes cannot |
 //! | `learner`, `divergence`, `restore`, `rollback`, `lasting`, `timelines`, `archive` | the workloads of these names |
 //! | `till`, `brittle` | the applications of `rollback`, and their faulty releases |
+//! | `careless` | the runs of `divergence` whose application is not deterministic |
+//! | `credits` | checks that a till's results never change |
 //! | `lab` | runs copies of the hosts' directories at other addresses |
 //! | `offline` | restores a backup on a host, or recovers it |
 //! | `splits` | omits peers and restores backups, and checks that one cluster remains |
@@ -27,7 +29,9 @@ mod archive;
 mod bank;
 mod brittle;
 mod buffers;
+mod careless;
 mod chronicle;
+mod credits;
 mod disk;
 mod divergence;
 mod history;
@@ -107,6 +111,9 @@ pub(super) fn run(options: &Options, trace: Trace) -> (Result<Report, Violation>
         }
         _ => Plan::draw(options),
     };
+    if plan.mistake.is_some() {
+        return simulate(options.seed, trace, |run| careless::play(run, plan));
+    }
     simulate(options.seed, trace, |run| play(run, plan))
 }
 

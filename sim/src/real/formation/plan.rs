@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_runtime_tokio::SnapshotPolicy;
 
-use super::{rollback::BadRelease, till::Defect};
+use super::{careless::Mistake, rollback::BadRelease, till::Defect};
 use crate::{
     Options, Profile, Without,
     real::env::{Fault, SlowJobs},
@@ -64,6 +64,7 @@ pub(super) struct Plan {
     pub(super) learner: Option<usize>,
     /// The host whose state is corrupted in memory.
     pub(super) diverges: Option<usize>,
+    pub(super) mistake: Option<Mistake>,
     pub(super) bad_release: Option<BadRelease>,
     /// Whether the faults begin with the restore of a backup.
     pub(super) restores: bool,
@@ -207,6 +208,7 @@ impl Plan {
             victim: None,
             learner: None,
             diverges: None,
+            mistake: None,
             bad_release: None,
             restores: false,
             clocks_jump: false,
@@ -251,12 +253,19 @@ impl Plan {
         Self { learner: Some(plan.founders), lists_grow: false, trouble_interval: 2_000_000, ambush, ..plan }
     }
 
-    /// Draws the settings for a cluster in which a majority always has the right state.
+    /// Draws a host whose memory fails, or for odd seeds a mistake in the application.
     pub(super) fn for_divergence(options: &Options) -> Self {
-        let mut plan =
-            Self::for_service(&Options { nodes: options.nodes.max(Some(3)), ..options.clone() }, false);
+        let rng = &mut Rng::new(options.seed, Purpose::Rare);
+        let mistake = (!options.seed.is_multiple_of(2)).then(|| rng.pick(&Mistake::ALL));
+
+        // A sole voter confirms whatever its memory holds.
+        let nodes = match mistake {
+            Some(_) => options.nodes.or_else(|| Some(rng.pick(&[1, 3]))),
+            None => options.nodes.max(Some(3)),
+        };
+        let mut plan = Self::for_service(&Options { nodes, ..options.clone() }, false);
         plan.troubles.retain(|trouble| *trouble != Trouble::Wipe);
-        Self { diverges: Some(Rng::new(options.seed, Purpose::Rare).index(plan.founders)), ..plan }
+        Self { diverges: mistake.is_none().then(|| rng.index(plan.founders)), mistake, ..plan }
     }
 
     /// Draws a faulty release, and the founders and joiners that get it.
@@ -266,11 +275,11 @@ impl Plan {
 
         // A sole voter confirms whatever its memory holds, and has nobody to tell that a panic was by chance.
         let fewest = if matches!(defect, Defect::CorruptMemory | Defect::PanicsByChance) { 3 } else { 1 };
-        let founders = options.nodes.unwrap_or(rng.pick(&[1, 2, 3, 3, 3, 5])).max(fewest);
+        let founders = options.nodes.unwrap_or(rng.pick(&[1, 1, 1, 2, 3, 3, 3, 5])).max(fewest);
         let mut plan = Self::for_service(&Options { nodes: Some(founders), ..options.clone() }, false);
 
         if plan.founders <= 3 && !options.without.contains(&Without::Changes) {
-            let joiners = rng.pick(&[0, 1, 2, 2]);
+            let joiners = rng.pick(&[0, 0, 0, 1, 2, 2]);
             plan.starts.extend((0..joiners).map(|_| JOINERS_AFTER + rng.below(plan.duration)));
         }
         let hosts = plan.starts.len();
@@ -279,15 +288,22 @@ impl Plan {
             defect,
             slots: rng.sample(hosts, if defect == Defect::PanicsByChance { 1 } else { count.min(hosts) }),
             is_first: false,
+            is_deployed_by_the_manual: false,
             has_tables: defect.panics() && rng.chance(0.5),
         };
 
         // Otherwise a sound node would apply most commands, and few would fail.
-        if defect == Defect::Panics && rng.chance(0.6) {
+        if defect == Defect::PanicsInBoth || (defect == Defect::Panics && rng.chance(0.6)) {
             bad.slots = (0..hosts).collect();
             bad.is_first = true;
+            bad.is_deployed_by_the_manual = defect == Defect::PanicsInBoth || rng.chance(0.3);
         }
-        if defect.panics() {
+
+        if bad.is_deployed_by_the_manual {
+            plan.faults.clear();
+            plan.troubles.clear();
+            plan.has_slow_jobs = false;
+        } else if defect.panics() {
             plan.ambush = Self::draw(options).ambush / 4.0;
         }
         Self { bad_release: Some(bad), lists_grow: false, wrong_clock: None, ..plan }

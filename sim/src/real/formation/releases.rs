@@ -96,7 +96,7 @@ impl From<First> for Second {
 /// Starts a node with an initial state that no other slot has.
 pub(super) async fn start(builder: Builder, release: Release, slot: usize) -> Result<AnyNode, Error> {
     let initial = First { founder: slot, deposits: Vec::new(), is_corrupt: false.into() };
-    let builder = builder.name(format!("slot {slot}")).verify_snapshots(slot != 1);
+    let builder = builder.name(format!("slot {slot}"));
     match release {
         Release::First => builder.start(initial).await.map(AnyNode::new),
         Release::Second => builder.start(Second::from(initial)).await.map(AnyNode::new),

@@ -1,23 +1,25 @@
 //! The `rollback` workload: some hosts get a [faulty release](Defect) during the faults, and are then rolled back.
 //!
-//! - `confirmed`: A state that has been confirmed is part of every later confirmed state.
+//! - `confirmed`, `shown`: See [`credits`].
 //! - `release`: A release that cannot outvote the sound one leaves no trace in the state, and stops no sound node. Otherwise
 //!   a sound node may stop, with an error that names the step by which it goes on from the faulty release's state.
 //! - `panic`: No read shows what a step has done before it panicked.
+//! - `deploy`: Without faults, a deploy by the manual needs nothing else from the operator, however many commands panic.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{mem::take, sync::Arc, time::Duration};
 
 use quorate::{Error, Stopped};
 use tokio::{sync::Notify, time::timeout};
 
 use super::{
     bank, brittle,
+    credits::{self, CONFIRMED},
     hosts::{Running, World},
     operator::{self, POLL},
     plan::{Plan, Trouble},
     releases::Release,
     rollout,
-    till::{self, CREDIT, Defect, TillNode},
+    till::{self, CREDIT, Defect},
 };
 use crate::{
     real::env::{Flag, Run, lock, sleep},
@@ -25,9 +27,9 @@ use crate::{
 };
 
 // The workload's own counters.
-const CONFIRMED: &str = "confirmed states checked";
 const REFUSED: &str = "stops of a faulty release";
-const ADOPTED: &str = "rollbacks that needed a step";
+const KEPT: &str = "rollbacks that needed a step";
+const DEPLOYED: &str = "deploys by the manual";
 const RETURNED: &str = "returns to a faulty release";
 const SWITCHED: &str = "migrations that succeeded";
 
@@ -37,8 +39,11 @@ const INTERVAL: u64 = 1_200_000;
 /// How long the operator waits for a host before going on with the next.
 const HOST_PATIENCE: Duration = Duration::from_secs(15);
 
-/// The option that errors must name.
-const STEP: &str = "adopt_confirmed_state";
+/// The mean pause of a client that retries in a loop, in µs.
+const RETRY_INTERVAL: u64 = 40_000;
+
+/// The call that errors must name.
+const STEP: &str = "keep_state_for_rollback";
 
 /// The faulty release of a run.
 #[derive(Clone, Debug)]
@@ -48,35 +53,18 @@ pub(super) struct BadRelease {
     pub(super) slots: Vec<usize>,
     /// They have it from their first start, so that the sound release is its fix.
     pub(super) is_first: bool,
+    /// Nothing else goes wrong, and each host is stopped gracefully once the previous one serves.
+    pub(super) is_deployed_by_the_manual: bool,
     pub(super) has_tables: bool,
 }
 
 /// What a run has shown so far.
 #[derive(Default)]
 pub(super) struct Rollback {
-    /// The credits of the latest state that is known to be confirmed.
-    confirmed: Vec<u64>,
     is_under_way: bool,
-    /// The hosts whose errors have told the operator to take the step.
-    adopters: BTreeSet<usize>,
-}
-
-impl Rollback {
-    pub(super) fn adopts(&self, slot: usize) -> bool {
-        self.is_under_way && self.adopters.contains(&slot)
-    }
-
-    fn confirm(&mut self, credits: Vec<u64>) -> Result<(), String> {
-        if let Some(position) = self.confirmed.iter().zip(&credits).position(|(old, new)| old != new) {
-            let old = self.confirmed[position];
-            let new = credits[position];
-            return Err(format!("credit {position} was confirmed as {old}, and is now {new}"));
-        }
-        if credits.len() > self.confirmed.len() {
-            self.confirmed = credits;
-        }
-        Ok(())
-    }
+    /// An error has told the operator to take the step.
+    is_step_due: bool,
+    has_taken_the_step: bool,
 }
 
 impl BadRelease {
@@ -95,18 +83,19 @@ impl BadRelease {
             | Defect::FailingMigration
             | Defect::CorruptMemory
             | Defect::Panics
-            | Defect::PanicsByChance => false,
+            | Defect::PanicsByChance
+            | Defect::PanicsInBoth => false,
         }
     }
 }
 
 pub(super) async fn play(run: Arc<Run>, plan: Plan) {
-    for name in [CONFIRMED, REFUSED, ADOPTED, RETURNED, SWITCHED, bank::PANICKED] {
+    for name in [CONFIRMED, REFUSED, KEPT, DEPLOYED, RETURNED, SWITCHED, bank::PANICKED] {
         run.add_named(name, 0);
     }
     run.note(|| format!("{plan:?}"));
     let bad = plan.bad_release.clone().expect("this workload draws one");
-    let has_panicked = brittle::prepare(bad.defect == Defect::PanicsByChance);
+    let has_panicked = brittle::prepare(bad.defect);
     let launch = move |builder, release, _, _| {
         Box::pin(till::start(builder, bad.clone(), release == Release::Second)) as _
     };
@@ -118,13 +107,21 @@ pub(super) async fn play(run: Arc<Run>, plan: Plan) {
 
     let is_over = Arc::new(Flag::default());
     world.start_faults();
-    run.spawn(roll_out(world.clone()));
+    let rollout = if bad_release(&world).is_deployed_by_the_manual {
+        run.spawn(retry_in_a_loop(world.clone()));
+        run.spawn(deploy_by_the_manual(world.clone()))
+    } else {
+        run.spawn(roll_out(world.clone()))
+    };
     run.spawn(ambush_panics(world.clone(), has_panicked));
     let clients = [(); 2].map(|()| run.spawn(bank::client(world.clone())));
     let auditor = run.spawn(audit_until(world.clone(), is_over.clone()));
     sleep(world.plan.duration).await;
     run.note(|| "the faults stop".to_owned());
     run.calm.set();
+    if bad_release(&world).is_deployed_by_the_manual {
+        drop(rollout.await);
+    }
 
     world.within_patience("the rollback has not ended", roll_back(&world)).await;
     world.within_patience("no working cluster after the rollback", operator::until_whole(&world)).await;
@@ -147,16 +144,12 @@ fn bad_release(world: &World) -> &BadRelease {
     world.plan.bad_release.as_ref().expect("this workload draws one")
 }
 
-fn till_of(running: &Running) -> &dyn TillNode {
-    till::of(&running.node).expect("this workload runs a till")
-}
-
 // ---- the operator ----
 
 /// Waits until the founders have confirmed a deposit.
 async fn make_a_past(world: &World) {
     let mut rng = world.run.rng(Purpose::Clients);
-    while world.running().len() < world.plan.founders || lock(&world.rollback).confirmed.is_empty() {
+    while world.running().len() < world.plan.founders || !lock(&world.credits).is_any_confirmed() {
         sleep(POLL).await;
         if let Some(running) = world.any_running(&mut rng) {
             bank::deposit(world, &running).await;
@@ -184,7 +177,51 @@ async fn roll_out(world: Arc<World>) {
             && bad.defect == Defect::CorruptMemory
         {
             world.run.note(|| format!("the state of slot {slot} is corrupted"));
-            running.process.ended.unless(till_of(&running).corrupt(world.run.now())).await;
+            running.process.ended.unless(till::in_node(&running).corrupt(world.run.now())).await;
+        }
+    }
+}
+
+/// Gives all hosts the other release, again and again. A fix is deployed only once.
+async fn deploy_by_the_manual(world: Arc<World>) {
+    let mut rng = world.run.rng(Purpose::Operator);
+    until_all_serve(&world).await;
+
+    for release in [Release::First, Release::Second].into_iter().cycle() {
+        sleep(rng.exponential(INTERVAL)).await;
+        for slot in rng.sample(world.hosts.len(), world.hosts.len()) {
+            world.restart(slot, release);
+            if timeout(HOST_PATIENCE, until_answers(&world, slot)).await.is_err() {
+                return world.run.fail("deploy", format!("slot {slot} does not serve after its restart"));
+            }
+        }
+
+        world.run.add_named(DEPLOYED, 1);
+        let is_last = world.run.calm.is_set() || bad_release(&world).defect != Defect::PanicsInBoth;
+        if is_last && release == Release::First {
+            return;
+        }
+    }
+}
+
+async fn until_answers(world: &World, slot: usize) {
+    loop {
+        let running = lock(&world.hosts[slot].state).running.clone();
+        if let Some(running) = running.filter(|_| world.serves(slot))
+            && till::in_node(&running).credits().await.is_some()
+        {
+            return;
+        }
+        sleep(POLL).await;
+    }
+}
+
+/// Makes it likely that a command has just panicked when a host stops.
+async fn retry_in_a_loop(world: Arc<World>) {
+    let mut rng = world.run.rng(Purpose::Clients);
+    while world.run.during_faults(rng.exponential(RETRY_INTERVAL)).await {
+        if let Some(running) = world.any_running(&mut rng) {
+            running.process.ended.unless(bank::deposit(&world, &running)).await;
         }
     }
 }
@@ -212,31 +249,61 @@ async fn roll_back(world: &World) {
             return rollout::upgrade_all(world);
         }
 
+        if take(&mut lock(&world.rollback).is_step_due) {
+            is_hasty = false;
+            take_the_step(world).await;
+        }
+
         let is_faulty = |slot: &usize| lock(&world.hosts[*slot].state).release == Release::Second;
         let faulty = (0..world.hosts.len()).filter(is_faulty);
-        let Some(slot) = faulty.min_by_key(|slot| serves(world, *slot)) else {
-            if !bad_release(world).can_prevail(&world.plan) || is_any_ready_soon(world).await {
+        let Some(slot) = faulty.min_by_key(|slot| world.serves(*slot)) else {
+            if !bad_release(world).can_prevail(&world.plan) {
                 return;
             }
 
-            // No node has the confirmed state, and each says to start a voter with the release that has computed it.
-            world.run.add_named(RETURNED, 1);
-            is_hasty = false;
-            for slot in &bad_release(world).slots {
-                restart(world, *slot, Release::Second);
+            let is_any_ready = is_any_ready_soon(world).await;
+            if is_any_ready && timeout(HOST_PATIENCE, until_all_serve(world)).await.is_ok() {
+                return;
             }
-            let _some_may_be_stuck = timeout(2 * HOST_PATIENCE, until_all_serve(world)).await;
+
+            // If no node has the confirmed state, each says to start a voter with the release that has computed it.
+            lock(&world.rollback).is_step_due |= !is_any_ready;
             continue;
         };
 
-        if lock(&world.rollback).adopts(slot) {
-            restart(world, slot, Release::First);
+        if lock(&world.rollback).has_taken_the_step {
+            world.restart(slot, Release::First);
         } else {
             rollout::install(world, slot, Release::First, &mut rng);
         }
         if !is_hasty {
-            let _may_need_the_others = timeout(HOST_PATIENCE, until_serves(world, slot)).await;
+            let _may_need_the_others = timeout(HOST_PATIENCE, world.until_serves(slot)).await;
         }
+    }
+}
+
+/// Keeps the state of a member that has the confirmed one. If none does, the hosts return to the faulty release first.
+async fn take_the_step(world: &World) {
+    for attempt in 0.. {
+        let mut all = world.running();
+        all.sort_by_key(|running| running.release == Release::First);
+        for running in all {
+            let keep = till::in_node(&running).keep_state_for_rollback();
+            if let Some(Ok(())) = running.process.ended.unless(keep).await {
+                world.run.note(|| format!("the state of slot {} is kept for a rollback", running.slot));
+                let mut rollback = lock(&world.rollback);
+                (rollback.has_taken_the_step, rollback.is_step_due) = (true, false);
+                return;
+            }
+        }
+
+        if attempt == 0 {
+            world.run.add_named(RETURNED, 1);
+            for slot in &bad_release(world).slots {
+                world.restart(*slot, Release::Second);
+            }
+        }
+        sleep(POLL).await;
     }
 }
 
@@ -245,7 +312,7 @@ async fn is_any_ready_soon(world: &World) -> bool {
     let until_ready = async {
         loop {
             for running in world.running().into_iter().filter(|running| running.release == Release::First) {
-                if running.process.ended.unless(till_of(&running).credits()).await.flatten().is_some() {
+                if running.process.ended.unless(till::in_node(&running).credits()).await.flatten().is_some() {
                     return;
                 }
             }
@@ -261,41 +328,25 @@ async fn restart_without_the_step(world: &World) {
 
     for slot in 0..world.hosts.len() {
         let release = lock(&world.hosts[slot].state).release;
-        restart(world, slot, release);
-        until_serves(world, slot).await;
+        world.restart(slot, release);
+        world.until_serves(slot).await;
     }
-    world.run.add_named(ADOPTED, (!lock(&world.rollback).adopters.is_empty()).into());
-}
-
-/// Shuts a host down gracefully, so that it starts `release`.
-fn restart(world: &World, slot: usize, release: Release) {
-    let mut host = lock(&world.hosts[slot].state);
-    host.release = release;
-    host.running = None;
-    world.hosts[slot].server.process().inspect(|process| process.terminate.set());
-}
-
-/// Returns whether the host serves with the release that it should run.
-fn serves(world: &World, slot: usize) -> bool {
-    let host = lock(&world.hosts[slot].state);
-    host.running.as_ref().is_some_and(|it| it.release == host.release && it.process.is_alive())
-}
-
-async fn until_serves(world: &World, slot: usize) {
-    while !serves(world, slot) {
-        sleep(POLL).await;
-    }
+    world.run.add_named(KEPT, lock(&world.rollback).has_taken_the_step.into());
 }
 
 async fn until_all_serve(world: &World) {
     for slot in 0..world.hosts.len() {
-        until_serves(world, slot).await;
+        world.until_serves(slot).await;
     }
 }
 
 /// Returns whether the faulty release explains why a node of `release` has stopped, and does what the error says.
 pub(super) fn explains(world: &World, slot: usize, release: Release, error: &Error) -> bool {
     let Some(bad) = &world.plan.bad_release else { return false };
+    if bad.is_deployed_by_the_manual {
+        return false;
+    }
+
     let text = error.to_string();
     if bad.defect == Defect::PanicsByChance && matches!(error, Error::Stopped(Stopped::NotUndone { .. })) {
         return release == Release::Second;
@@ -322,10 +373,7 @@ pub(super) fn explains(world: &World, slot: usize, release: Release, error: &Err
     }
 
     let mut rollback = lock(&world.rollback);
-    let has_taken_the_step = rollback.is_under_way && !rollback.adopters.insert(slot);
-    if has_taken_the_step && text.contains("no peer") {
-        lock(&world.hosts[slot].state).release = Release::Second;
-    }
+    rollback.is_step_due = rollback.is_under_way;
     true
 }
 
@@ -338,25 +386,17 @@ async fn audit_until(world: Arc<World>, is_over: Arc<Flag>) {
         let Some(running) = world.any_running(&mut rng) else { continue };
         running.process.ended.unless(audit(&world, &running)).await;
         running.process.ended.unless(bank::deposit(&world, &running)).await;
+        running.process.ended.unless(credits::read(&world, &running)).await;
     }
 }
 
 /// Checks a node's credits against the confirmed ones, if the node gets them confirmed. Returns them in that case.
 async fn audit(world: &World, running: &Running) -> Option<Vec<u64>> {
-    let till = till_of(running);
-    let credits = till.credits().await?;
+    let credits = credits::read(world, running).await?;
     if bad_release(world).defect.panics() && credits.iter().any(|credit| *credit != CREDIT) {
         world.run.fail("panic", format!("{} shows a step that was not undone: {credits:?}", running.key));
     }
-
-    // The state may be corrupted or replaced meanwhile.
-    let is_confirmed = till.is_confirmed().await && till.credits().await?.starts_with(&credits);
-    if is_confirmed {
-        world.run.add_named(CONFIRMED, 1);
-        let verdict = lock(&world.rollback).confirm(credits.clone());
-        verdict.unwrap_or_else(|what| world.run.fail("confirmed", format!("{}: {what}", running.key)));
-    }
-    is_confirmed.then_some(credits)
+    credits::confirm(world, running, credits).await
 }
 
 async fn check_final_state(world: &World) {
@@ -375,22 +415,8 @@ async fn check_final_state(world: &World) {
         if has_trace && !bad_release(world).can_prevail(&world.plan) {
             world.run.fail("release", format!("a minority has changed the credits to {credits:?}"));
         }
-        if !has_trace && !lock(&world.rollback).adopters.is_empty() {
+        if !has_trace && lock(&world.rollback).has_taken_the_step {
             world.run.fail("release", "the rollback has needed a step, but has kept nothing".to_owned());
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Rollback;
-
-    #[test]
-    fn detects_a_changed_credit() {
-        let mut rollback = Rollback::default();
-        for credits in [vec![100], vec![100, 90, 90], vec![100, 90]] {
-            assert_eq!(rollback.confirm(credits), Ok(()));
-        }
-        assert!(rollback.confirm(vec![100, 90, 100, 100]).unwrap_err().contains("credit 2"));
     }
 }

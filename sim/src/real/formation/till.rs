@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     brittle,
+    careless::Careless,
+    hosts::Running,
     node::{AnyNode, Call},
     rollback::BadRelease,
 };
@@ -31,10 +33,13 @@ pub(super) enum Defect {
     Panics,
     /// The same, but not on every replica or in every replay. Only one host gets it.
     PanicsByChance,
+    /// Both releases panic alike, and are deployed in turn.
+    PanicsInBoth,
 }
 
 impl Defect {
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 10] = [
+        Self::ChangedApply,
         Self::ChangedApply,
         Self::LostField,
         Self::UnknownCommand,
@@ -43,11 +48,12 @@ impl Defect {
         Self::Panics,
         Self::Panics,
         Self::PanicsByChance,
+        Self::PanicsInBoth,
     ];
 
     /// Returns whether the run uses the [brittle] till.
     pub(super) const fn panics(self) -> bool {
-        matches!(self, Self::Panics | Self::PanicsByChance)
+        matches!(self, Self::Panics | Self::PanicsByChance | Self::PanicsInBoth)
     }
 }
 
@@ -215,6 +221,7 @@ pub(super) trait TillNode: Sync {
     fn is_confirmed(&self) -> Call<'_, bool>;
     /// Overwrites one credit with `value`.
     fn corrupt(&self, value: u64) -> Call<'_, ()>;
+    fn keep_state_for_rollback(&self) -> Call<'_, Result<(), Error>>;
 }
 
 impl<S: Books> TillNode for Node<S> {
@@ -237,6 +244,10 @@ impl<S: Books> TillNode for Node<S> {
         })
     }
 
+    fn keep_state_for_rollback(&self) -> Call<'_, Result<(), Error>> {
+        Box::pin(self.keep_state_for_rollback(self.id()))
+    }
+
     fn corrupt(&self, value: u64) -> Call<'_, ()> {
         Box::pin(async move { drop(self.read_stale(move |state| S::corrupt(state, value)).await) })
     }
@@ -245,7 +256,7 @@ impl<S: Books> TillNode for Node<S> {
 /// Starts the faulty release, or the sound one.
 pub(super) async fn start(builder: Builder, bad: BadRelease, is_faulty: bool) -> Result<AnyNode, Error> {
     match bad.defect {
-        Defect::Panics | Defect::PanicsByChance => brittle::start(builder, bad.has_tables, is_faulty).await,
+        defect if defect.panics() => brittle::start(builder, bad.has_tables, is_faulty).await,
         Defect::ChangedApply if is_faulty => builder.start(Stingy::default()).await.map(AnyNode::new),
         Defect::LostField if is_faulty => builder.start(Forgetful::default()).await.map(AnyNode::new),
         Defect::UnknownCommand if is_faulty => builder.start(Generous::default()).await.map(AnyNode::new),
@@ -262,8 +273,13 @@ pub(super) fn of(node: &AnyNode) -> Option<&dyn TillNode> {
         till_with::<Forgetful>,
         till_with::<Generous>,
         till_with::<Migrating>,
+        till_with::<Careless>,
     ];
     releases.into_iter().find_map(|with| with(node)).or_else(|| brittle::of(node))
+}
+
+pub(super) fn in_node(running: &Running) -> &dyn TillNode {
+    of(&running.node).expect("this workload runs a till")
 }
 
 pub(super) fn till_with<S: Books>(node: &AnyNode) -> Option<&dyn TillNode> {

@@ -5,7 +5,7 @@ use std::{panic::resume_unwind, time::Duration};
 use quorate::{
     Replicate,
     service::{Context, Service},
-    tables::{Table, TableService, Tables, Tx},
+    tables::{AnyTable, Table, TableService, Tables, Tx},
 };
 use serde::{Deserialize, Serialize};
 
@@ -62,6 +62,7 @@ impl<const IS_FAULTY: bool> TableService for OnTables<IS_FAULTY> {
     type Reply = ();
     type Error = ();
     type Event = ();
+    const TABLES: &'static [&'static dyn AnyTable] = &[&NOTES];
 
     fn apply(tx: &mut Tx, command: Command, cx: &mut Context<Tables<Self>>) -> Result<(), ()> {
         match apply(&command, IS_FAULTY, cx) {

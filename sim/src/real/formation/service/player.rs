@@ -158,7 +158,7 @@ impl Player {
         match &self.application.referee {
             Some(referee) => referee.configure(builder, buffers),
             // A real node would get over a panic, but a test must report it.
-            None => builder.stop_on_panic(true),
+            None => builder.hooks(|hooks| hooks.stops_at_failure = true),
         }
     }
 

@@ -192,9 +192,12 @@ impl Model {
         self.begun = Some(position);
         let previous = std::mem::replace(&mut self.moment, moment);
 
+        // No replica gets to the end of such a step, unless an earlier operation fails.
+        let panics = command.panics() && !self.would_conflict(command);
+
         self.proposed = match command.origin {
             Origin::Request(number) => self.requests[number as usize].sent,
-            Origin::Timer(number) => self.state.timers.fire(number, moment, self.conditions())?,
+            Origin::Timer(number) => self.state.timers.fire(number, panics, moment, self.conditions())?,
             Origin::Courier | Origin::Migration => 0,
         };
         ensure!(
@@ -213,8 +216,7 @@ impl Model {
         }
         self.check_time(previous.now)?;
 
-        // No replica gets to the end of such a step, unless an earlier operation fails.
-        if command.panics() && !self.would_conflict(command) {
+        if panics {
             self.panics += 1;
             self.record(command.origin, Fate::Panicked)?;
         }

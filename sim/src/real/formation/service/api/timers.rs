@@ -1,4 +1,5 @@
-//! The model's timers: each fires once, in order, never early, and soon once the cluster is sound.
+//! The model's timers: each fires once, in order, never early, and soon once the cluster is sound. One that panics is
+//! tried again.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,11 +12,24 @@ const ELECTION: u64 = 3_000_000;
 /// The resolution of tokio's timers, in µs.
 const RESOLUTION: u64 = 1_000;
 
+/// The pause after a timer's first failure, in µs. Later ones are longer.
+const FIRST_PAUSE: u64 = 1_000_000;
+
 #[derive(Clone, Default)]
 pub(super) struct Timers {
     /// The number of timers so far.
     scheduled: u64,
     pending: BTreeMap<u64, Timer>,
+    failed: BTreeMap<u64, Retry>,
+    /// The last entry in which a timer has failed.
+    failed_in: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Retry {
+    /// In µs.
+    not_before: u64,
+    is_first: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -45,23 +59,56 @@ impl Timers {
 
     /// Returns whether the timer that was scheduled `age` before the last was pending.
     pub(super) fn cancel(&mut self, age: u8) -> bool {
+        let number = self.scheduled.wrapping_sub(age.into());
         usize::from(age) < CANCELLABLE
-            && self.pending.remove(&self.scheduled.wrapping_sub(age.into())).is_some()
+            && (self.pending.remove(&number).is_some() || self.failed.remove(&number).is_some())
     }
 
     pub(super) fn are_all_distant(&self) -> bool {
-        self.pending.values().all(|timer| match timer.due {
-            Due::After(delay) => delay > DISTANT,
-            Due::At(time) => time > START + DISTANT,
-        })
+        let are_retried = self.failed.values().all(|retry| !retry.is_first);
+        are_retried
+            && self.pending.values().all(|timer| match timer.due {
+                Due::After(delay) => delay > DISTANT,
+                Due::At(time) => time > START + DISTANT,
+            })
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
 
-    /// Checks the firing of a timer. Returns a time before which it cannot have fired, in µs.
-    pub(super) fn fire(&mut self, number: u64, at: Moment, conditions: Conditions) -> Result<u64, Broken> {
+    /// Checks the firing of a timer, which may be one that `panics`. Returns a time before which it cannot have fired, in µs.
+    pub(super) fn fire(
+        &mut self,
+        number: u64,
+        panics: bool,
+        at: Moment,
+        conditions: Conditions,
+    ) -> Result<u64, Broken> {
+        ensure!(
+            self.failed_in != Some(at.index),
+            "timer",
+            "timer {number} fires in an entry in which one has failed"
+        );
+
+        let retry = self.failed.remove(&number);
+        let earliest = match retry {
+            Some(Retry { not_before, .. }) => {
+                ensure!(at.true_time >= not_before, "timer", "timer {number} is tried again without a pause");
+                not_before
+            }
+            None => self.fire_first(number, at, conditions)?,
+        };
+
+        if panics {
+            self.failed
+                .insert(number, Retry { not_before: earliest + FIRST_PAUSE, is_first: retry.is_none() });
+            self.failed_in = Some(at.index);
+        }
+        Ok(earliest)
+    }
+
+    fn fire_first(&mut self, number: u64, at: Moment, conditions: Conditions) -> Result<u64, Broken> {
         let Some(timer) = self.pending.remove(&number) else {
             bail!("timer", "timer {number} fires again, or although it was cancelled or undone");
         };
@@ -75,6 +122,10 @@ impl Timers {
 
     /// Checks that no timer that is known to be due waits for a command, which was `proposed` after that time in µs.
     pub(super) fn check_none_overtaken(&self, at: Moment, proposed: u64) -> Verdict {
+        if self.failed_in == Some(at.index) {
+            return Ok(());
+        }
+
         for (number, timer) in self.pending.iter().filter(|(_, timer)| timer.set.index < at.index) {
             let is_due = match timer.due {
                 Due::After(delay) if delay.is_zero() => true,

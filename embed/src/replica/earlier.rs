@@ -1,0 +1,109 @@
+//! The control entries that only earlier releases have written. Most mean the same as a present one.
+
+use prost::Message as _;
+use quorate_core::{LogId, StateMachine};
+
+use super::{Control, Migrate, Replica, SetHold, control::Recorded};
+use crate::{
+    confirm::{Report, Vote},
+    legacy,
+    members::RaftMembers,
+};
+
+#[derive(prost::Message)]
+struct Frame {
+    #[prost(oneof = "Earlier", tags = "3, 6, 8, 9, 11, 12, 13, 15, 16")]
+    control: Option<Earlier>,
+}
+
+#[derive(prost::Oneof)]
+enum Earlier {
+    #[prost(uint32, tag = "3")]
+    Migrate(u32),
+    /// The gate: from here on, states are confirmed.
+    #[prost(message, tag = "6")]
+    BeginConfirming(RaftMembers),
+    #[prost(message, tag = "8")]
+    Matched(Pair),
+    #[prost(message, tag = "9")]
+    Keep(Pair),
+    #[prost(uint64, tag = "11")]
+    Hold(u64),
+    #[prost(message, tag = "12")]
+    EndHold(Pair),
+    #[prost(message, tag = "13")]
+    Vote(Vote),
+    #[prost(message, tag = "15")]
+    Replies(Replies),
+    #[prost(message, tag = "16")]
+    Space(legacy::SpaceReport),
+}
+
+/// Any message of two unsigned numbers or flags.
+#[derive(prost::Message)]
+struct Pair(#[prost(uint64, tag = "1")] u64, #[prost(uint64, tag = "2")] u64);
+
+/// Names the build of the leader of `term`, which replies from here on.
+#[derive(prost::Message)]
+struct Replies {
+    #[prost(fixed64, tag = "1")]
+    build: u64,
+    #[prost(uint64, tag = "2")]
+    term: u64,
+}
+
+impl<M: StateMachine> Replica<M> {
+    /// Returns the present entry with the same meaning, or else applies the entry.
+    pub(super) fn apply_earlier_control(&mut self, entry: LogId, message: &[u8]) -> Option<Control> {
+        let index = entry.index;
+        let Some(control) = Frame::decode(message).ok().and_then(|frame| frame.control) else {
+            self.error = Some(format!("entry {index} needs a newer release of quorate; upgrade this node"));
+            return None;
+        };
+
+        match control {
+            Earlier::Migrate(version) => Some(Control::Migrate(Migrate { version, hold: 0 })),
+            Earlier::EndHold(Pair(hold, version)) => {
+                Some(Control::Migrate(Migrate { version: version.try_into().ok()?, hold }))
+            }
+            Earlier::Hold(node) => Some(Control::Hold(SetHold { node, ..SetHold::default() })),
+            Earlier::Keep(Pair(node, is_by_operator)) => {
+                let may_have_departed = is_by_operator != 0;
+                Some(Control::Hold(SetHold {
+                    node,
+                    keeps_state: true,
+                    may_have_departed,
+                    ..SetHold::default()
+                }))
+            }
+            Earlier::Matched(Pair(node, matched)) => {
+                Some(Control::Report(Report { node, matched, ..Report::default() }))
+            }
+            Earlier::Vote(Vote { node, failures, is_aside }) => {
+                Some(Control::Report(Report { node, failures, is_aside, ..Report::default() }))
+            }
+            Earlier::BeginConfirming(members) => {
+                let is_current = members.index == self.members.index;
+                if self.is_legacy()
+                    && is_current
+                    && !self.is_forming()
+                    && !legacy::ignores_gate(&self.members)
+                {
+                    self.recorded.get_or_insert(Recorded::FIRST);
+                    self.begin_confirming(index, &members);
+                }
+                None
+            }
+            Earlier::Replies(Replies { build, term }) => {
+                if term == entry.term.0 {
+                    self.count.verdicts.share(Some(build), index.0);
+                }
+                None
+            }
+            Earlier::Space(report) => {
+                report.apply(&mut self.count.full_disks);
+                None
+            }
+        }
+    }
+}

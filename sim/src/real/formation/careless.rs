@@ -1,0 +1,306 @@
+//! The half of the `divergence` workload whose application makes a [`Mistake`], on one host or three.
+//!
+//! - `shown`, `confirmed`: See [`credits`]. Only the operator may make a state replace a confirmed one.
+//! - `stop`: A sole node always starts again, unless two executions can agree by chance.
+//! - `dispute`: A node that knows of a dispute answers no read.
+//! - `liveness`: The operator's `keep-state` ends every dispute, and every start that fails.
+
+use std::{
+    cell::Cell,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    sync::Arc,
+};
+
+use quorate::{App, Error, ProblemKind, Stopped, cluster::environment::KEEP_STATE};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    bank,
+    credits::{self, CONFIRMED},
+    hosts::{Running, World},
+    node::AnyNode,
+    operator::{self, POLL},
+    plan::Plan,
+    releases::Release,
+    till::{Books, CREDIT},
+};
+use crate::{
+    real::env::{Flag, Run, lock, sleep},
+    rng::{Purpose, Rng},
+};
+
+// The workload's own counters.
+const DISPUTED: &str = "reads refused in a dispute";
+const KEPT: &str = "states kept";
+const ACCEPTED: &str = "replays accepted";
+
+/// The mean time between two looks at the credits, in µs.
+const AUDIT_INTERVAL: u64 = 600_000;
+
+/// The time between two of the operator's looks at the cluster, in µs.
+const OPERATOR_INTERVAL: u64 = 4_000_000;
+
+/// How long the operator waits for a start that is to keep its state, in µs.
+const ACCEPT_PATIENCE: u64 = 15_000_000;
+
+/// What a sixth of the deposits depend on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Mistake {
+    /// The first item of a hash set with this many.
+    HashOrder(u64),
+    /// A counter with `#[serde(skip)]`.
+    SkippedField,
+}
+
+impl Mistake {
+    const COIN: Self = Self::HashOrder(2);
+    pub(super) const ALL: [Self; 3] = [Self::COIN, Self::HashOrder(u64::MAX), Self::SkippedField];
+}
+
+thread_local! {
+    /// That of the current run, while the faults last.
+    static MISTAKE: Cell<Option<Mistake>> = const { Cell::new(None) };
+    static LAST_SALT: Cell<u64> = const { Cell::new(0) };
+}
+
+// ---- the application ----
+
+/// Differs between all states that are not clones, as the keys of a `RandomState` do. A seed reproduces it, though.
+#[derive(Clone, Hash)]
+struct Salt(u64);
+
+impl Default for Salt {
+    fn default() -> Self {
+        LAST_SALT.set(LAST_SALT.get() + 1);
+        Self(LAST_SALT.get())
+    }
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Careless {
+    deposits: Vec<u64>,
+    credits: Vec<u64>,
+    #[serde(skip)]
+    salt: Salt,
+    #[serde(skip)]
+    serial: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Payment {
+    Deposit(u64),
+    Lottery { number: u64, prizes: u64 },
+    Numbered(u64),
+}
+
+impl App for Careless {
+    type Command = Payment;
+    type Reply = usize;
+
+    fn apply(&mut self, payment: Payment) -> usize {
+        let (number, credit) = match payment {
+            Payment::Deposit(number) => (number, CREDIT),
+            Payment::Lottery { number, prizes } => {
+                let mut hasher = DefaultHasher::new();
+                (&self.salt, number).hash(&mut hasher);
+                (number, hasher.finish() % prizes)
+            }
+            Payment::Numbered(number) => {
+                self.serial += 1;
+                (number, self.serial)
+            }
+        };
+
+        self.deposits.push(number);
+        self.credits.push(credit);
+        self.deposits.len() - 1
+    }
+}
+
+impl Books for Careless {
+    fn payment(number: u64) -> Payment {
+        match MISTAKE.get().filter(|_| number.is_multiple_of(6)) {
+            Some(Mistake::HashOrder(prizes)) => Payment::Lottery { number, prizes },
+            Some(Mistake::SkippedField) => Payment::Numbered(number),
+            None => Payment::Deposit(number),
+        }
+    }
+
+    fn position(reply: usize) -> usize {
+        reply
+    }
+
+    fn deposits(state: &Self) -> Vec<u64> {
+        state.deposits.clone()
+    }
+
+    fn credits(state: &Self) -> Vec<u64> {
+        state.credits.clone()
+    }
+}
+
+// ---- the run ----
+
+pub(super) async fn play(run: Arc<Run>, plan: Plan) {
+    for name in [CONFIRMED, DISPUTED, KEPT, ACCEPTED, bank::PANICKED] {
+        run.add_named(name, 0);
+    }
+    run.note(|| format!("{plan:?}"));
+    MISTAKE.set(plan.mistake);
+    LAST_SALT.set(0);
+
+    let launch = |builder: quorate::Builder, _, _, _| {
+        Box::pin(async { builder.start(Careless::default()).await.map(AnyNode::new) }) as _
+    };
+    let world = World::start(&run, plan, Box::new(launch));
+    lock(&world.credits).needs_no_record = world.plan.mistake != Some(Mistake::COIN);
+    world.until_formed().await;
+
+    let is_over = Arc::new(Flag::default());
+    world.start_faults();
+    let clients = [(); 2].map(|()| run.spawn(bank::client(world.clone())));
+    let auditor = run.spawn(audit_until(world.clone(), is_over.clone()));
+    let operator = run.spawn(operate_until(world.clone(), is_over.clone()));
+    sleep(world.plan.duration).await;
+    run.note(|| "the faults stop".to_owned());
+    run.calm.set();
+    MISTAKE.set(None);
+
+    let recovery = async {
+        for client in clients {
+            drop(client.await);
+        }
+        operator::until_whole(&world).await;
+        bank::use_every_node(&world).await;
+
+        for slot in 0..world.hosts.len() {
+            world.restart(slot, Release::First);
+            world.until_serves(slot).await;
+        }
+        bank::use_every_node(&world).await;
+
+        is_over.set();
+        for task in [auditor, operator] {
+            drop(task.await);
+        }
+        world.stop().await;
+    };
+    world.within_patience("no working cluster of all hosts", recovery).await;
+}
+
+/// Returns whether the mistake explains why a node has stopped.
+pub(super) fn explains(world: &World, slot: usize, error: &Error) -> bool {
+    let Some(mistake) = world.plan.mistake else { return false };
+    let may_go_unnoticed = world.hosts.len() > 1 || mistake == Mistake::COIN;
+    let has_other_state =
+        matches!(error, Error::Stopped(Stopped::StateChanged { .. } | Stopped::Diverged { .. }));
+
+    lock(&world.hosts[slot].state).has_other_state = has_other_state;
+    may_go_unnoticed && has_other_state
+}
+
+// ---- the operator ----
+
+async fn operate_until(world: Arc<World>, is_over: Arc<Flag>) {
+    let mut rng = world.run.rng(Purpose::Operator);
+    while is_over.unless(sleep(OPERATOR_INTERVAL)).await.is_some() {
+        is_over.unless(operate(&world, &mut rng)).await;
+    }
+}
+
+/// Does what the errors and the problems say.
+async fn operate(world: &World, rng: &mut Rng) {
+    let is_stuck = |slot: &usize| !world.serves(*slot) && lock(&world.hosts[*slot].state).has_other_state;
+    let stuck: Vec<usize> = (0..world.hosts.len()).filter(is_stuck).collect();
+
+    if let Some(running) = world.any_running(rng) {
+        let keep = async {
+            let node = running.node.typed::<Careless>();
+            let is_ready = node.is_ready().await;
+            if !stuck.is_empty() || !is_ready {
+                // A member that is not ready may have departed from the confirmed state.
+                let _choice = Choice::begin(world, !is_ready);
+                let result = node.keep_state(node.id()).await;
+                world.run.note(|| format!("the state of slot {} is kept: {result:?}", running.slot));
+                world.run.add_named(KEPT, result.is_ok().into());
+            }
+        };
+        running.process.ended.unless(keep).await;
+    } else if world.hosts.len() > 1 || !stuck.is_empty() {
+        accept_replay(world, rng.index(world.hosts.len())).await;
+    }
+}
+
+/// Has the next start in `slot` keep whatever it computes.
+async fn accept_replay(world: &World, slot: usize) {
+    // All hosts may just be restarting.
+    if !world.run.calm.is_set() && world.hosts.len() > 1 {
+        return;
+    }
+
+    world.run.note(|| format!("slot {slot} accepts its replay"));
+    world.run.add_named(ACCEPTED, 1);
+    let _choice = Choice::begin(world, true);
+    lock(&world.hosts[slot].state).notes.insert(KEEP_STATE.into(), vec![1]);
+    world.restart(slot, Release::First);
+
+    let deadline = world.run.now() + ACCEPT_PATIENCE;
+    let is_pending = || lock(&world.hosts[slot].state).notes.get(KEEP_STATE).is_some_and(|it| !it.is_empty());
+    while is_pending() && (world.run.now() < deadline || world.hosts.len() == 1) {
+        sleep(POLL).await;
+    }
+}
+
+/// Forgets the known credits at both ends of a choice that may contradict them.
+struct Choice<'a>(Option<&'a World>);
+
+impl<'a> Choice<'a> {
+    fn begin(world: &'a World, may_contradict: bool) -> Self {
+        let choice = Self(may_contradict.then_some(world));
+        choice.forget();
+        choice
+    }
+
+    fn forget(&self) {
+        self.0.inspect(|world| lock(&world.credits).forget());
+    }
+}
+
+impl Drop for Choice<'_> {
+    fn drop(&mut self) {
+        self.forget();
+    }
+}
+
+// ---- checks ----
+
+async fn audit_until(world: Arc<World>, is_over: Arc<Flag>) {
+    let mut rng = world.run.rng(Purpose::Clients);
+    while is_over.unless(sleep(rng.exponential(AUDIT_INTERVAL))).await.is_some() {
+        let Some(running) = world.any_running(&mut rng) else { continue };
+        running.process.ended.unless(audit(&world, &running)).await;
+    }
+}
+
+async fn audit(world: &World, running: &Running) {
+    let node = running.node.typed::<Careless>();
+    let applied = || node.raft().progress().borrow().applied;
+
+    // A dispute ends only by an entry.
+    let before = applied();
+    if running.node.problems().await.contains(&ProblemKind::Disputed) {
+        let has_answered = node.read_stale(|_| ()).await.is_ok();
+        if has_answered
+            && applied() == before
+            && running.node.problems().await.contains(&ProblemKind::Disputed)
+        {
+            world.run.fail("dispute", format!("{} answers a read during a dispute", running.key));
+        }
+        return world.run.add_named(DISPUTED, (!has_answered).into());
+    }
+
+    // A confirmation after each read would leave the record untested.
+    if let Some(credits) = credits::read(world, running).await.filter(|it| it.len().is_multiple_of(3)) {
+        credits::confirm(world, running, credits).await;
+    }
+}
