@@ -83,9 +83,16 @@ fn rollbacks_are_reproducible_and_reach_their_paths() {
 }
 
 #[test]
-fn rollbacks_reach_their_rare_paths() {
-    let options = Options { workload: Some("rollback".to_owned()), ..Options::new(0) };
-    for (seed, name) in [(26, "commands that panicked"), (61, "rollbacks that needed a step")] {
+fn rollbacks_and_divergence_reach_their_rare_paths() {
+    for (workload, seed, name) in [
+        ("rollback", 26, "commands that panicked"),
+        ("rollback", 26, "deploys by the manual"),
+        ("rollback", 27, "rollbacks that needed a step"),
+        ("divergence", 1, "commands that panicked"),
+        ("divergence", 39, "reads refused in a dispute"),
+        ("divergence", 5, "replays accepted"),
+    ] {
+        let options = Options { workload: Some(workload.to_owned()), ..Options::new(0) };
         let summary = Stack::Real.run_seeds(seed..seed + 1, &options, 1, || true, |_| {});
         assert_eq!(summary.violation, None);
         assert!(summary.counts.iter().any(|(found, count)| found == name && count > 0), "no {name}");
