@@ -9,13 +9,15 @@ use std::{
 
 use tokio::task::spawn_blocking;
 
+use super::{Random as _, random::SystemRandom};
+
 /// Beyond this, an executable is mostly debug information.
 const CHECKED_BYTES: u64 = 32 << 20;
 
-/// Returns a checksum of the running executable, or 0 if that cannot be read.
+/// Returns a checksum of the running executable. One that cannot be read counts as different from all others.
 pub(crate) async fn checksum() -> u32 {
-    static CHECKSUM: LazyLock<u32> = LazyLock::new(|| read().unwrap_or(0));
-    spawn_blocking(|| *CHECKSUM).await.unwrap_or(0)
+    static CHECKSUM: LazyLock<u32> = LazyLock::new(|| read().unwrap_or_else(|_| SystemRandom.next() as u32));
+    spawn_blocking(|| *CHECKSUM).await.unwrap_or_else(|_| *CHECKSUM)
 }
 
 fn read() -> io::Result<u32> {

@@ -4,7 +4,12 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    format::{codec, fingerprint::Fingerprint, markers::FAILURE, values::moved_value},
+    format::{
+        codec,
+        fingerprint::{Fingerprint, difference},
+        markers::FAILURE,
+        values::moved_value,
+    },
     problem::catch,
 };
 
@@ -49,18 +54,26 @@ fn check<C: Serialize + DeserializeOwned>(encoded: &[u8], answer: &[u8]) -> Resu
         _ => {}
     }
 
-    // The other build may lack a field that has its default here, or order a hash set differently.
-    let fingerprint = |bytes| catch(|| Fingerprint::of(&codec::decode::<C>(bytes).ok()?).ok()).ok().flatten();
-    let again = fingerprint(answer);
-    if again.is_some() && again == fingerprint(encoded) {
-        return Ok(());
-    }
+    let Some(original) = decode::<C>(encoded) else { return Err("cannot be asked about it".into()) };
+    let altered = match decode::<C>(answer) {
+        // The other build may lack a field that has its default here, or order a hash set differently.
+        Some(again) => catch(|| {
+            let is_equal = Fingerprint::of(&again).ok() == Fingerprint::of(&original).ok();
+            (!is_equal).then(|| difference(&original, &again))
+        })
+        .unwrap_or(Some(String::new())),
+        // It may also have added a field that this one refuses.
+        None => moved_value(encoded, answer),
+    };
 
-    // It may also have added a field that this one refuses.
-    match moved_value(encoded, answer) {
+    match altered {
         Some(path) => Err(format!("would lose or alter {}", codec::subject(&codec::printable(path)))),
         None => Ok(()),
     }
+}
+
+fn decode<C: DeserializeOwned>(encoded: &[u8]) -> Option<C> {
+    catch(|| codec::decode(encoded).ok()).ok().flatten()
 }
 
 #[cfg(test)]
@@ -101,5 +114,19 @@ mod tests {
         assert_eq!(ask::<_, Old>(&New { cents: 1, tip: 1 }).unwrap_err(), "would lose or alter `tip`");
         assert!(ask::<_, Old>(&New { cents: 1 << 40, tip: 0 }).unwrap_err().contains("cannot decode"));
         assert!(ask::<_, Strict>(&New { cents: 1, tip: 0 }).unwrap_err().contains("unknown field"));
+    }
+
+    #[test]
+    fn a_field_without_contents_can_be_lost_too() {
+        #[derive(Serialize, Deserialize)]
+        struct Update {
+            cents: u64,
+            #[serde(default)]
+            email: Option<Option<String>>,
+        }
+
+        assert_eq!(ask::<_, Old>(&Update { cents: 1, email: None }), Ok(()));
+        let clear = Update { cents: 1, email: Some(None) };
+        assert_eq!(ask::<_, Old>(&clear).unwrap_err(), "would lose or alter `email`");
     }
 }
