@@ -220,15 +220,14 @@ impl Failures {
         lists.new.values().any(|failure| failure.build == lists.build)
     }
 
-    /// Returns whether a step of the entry at `index` has failed in this run.
+    /// Returns whether the last step that has failed in this run is in the entry at `index`.
     pub(super) fn has_failed_at(&self, index: u64) -> bool {
         if index > self.last_skip.load(Relaxed) {
             return false;
         }
 
-        let lists = self.lists();
-        let steps = Step { index, position: 0 }..=Step { index, position: u32::MAX };
-        lists.skips.range(steps).any(|(_, failure)| failure.build == lists.build)
+        // Not by its entry in `skips`, which a verdict may have replaced since.
+        self.lists().last_failed.is_some_and(|step| step.index == index)
     }
 
     // ---- for the replica and the node ----
@@ -260,6 +259,10 @@ impl Failures {
             }
             self.last_skip.fetch_max(failure.step.index, Relaxed);
         }
+    }
+
+    pub(super) fn is_skipped(&self, step: Step) -> bool {
+        step.index <= self.last_skip.load(Relaxed) && self.lists().skips.contains_key(&step)
     }
 
     pub(crate) fn set_overdue(&self, step: Step) {
@@ -296,8 +299,9 @@ impl Failures {
 
     /// Returns why a starting node stops at which `step` has failed, although its result may have been shown.
     pub(crate) fn applied_elsewhere(&self, step: Step) -> Stopped {
+        let without_skip = if self.lists().by_operator.is_empty() { "" } else { ", without `QUORATE_SKIP`" };
         let why = format!(
-            "{}, but the cluster has applied that step. Run the release that has, without `QUORATE_SKIP`. {ROLL_BACK}",
+            "the cluster has applied a step that fails here ({}). Run the release that has{without_skip}. {ROLL_BACK}",
             self.explain(step)
         );
         Stopped::Incompatible { why }
@@ -337,5 +341,20 @@ impl Lists {
 
         self.explanations.truncate(EXPLANATIONS - 1);
         self.explanations.push_front((step, text));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::confirm::Verdict;
+
+    /// Otherwise a follower whose verdicts arrive first would rebuild its state for every panic.
+    #[test]
+    fn a_rebuild_learns_of_a_failure_that_has_had_its_verdict() {
+        let (failures, step) = (Failures::default(), Step { index: 5, position: 0 });
+        failures.fail(step, Place { index: 5, position: None }, String::new()).unwrap();
+        failures.skip(Verdict { failed: vec![step], ..Verdict::default() }.failures(), true);
+        assert_eq!([4, 5, 6].map(|index| failures.has_failed_at(index)), [false, true, false]);
     }
 }

@@ -69,7 +69,10 @@ impl<S: Replicate> Sinks<S> {
         let mut outbox = self.outbox();
         let decided = outbox.held.partition_point(|(step, _)| may_show(*step));
         for (step, event) in outbox.held.drain(..decided) {
-            self.send(step, event);
+            // A rebuild skips a step that had succeeded here, if its verdict has arrived meanwhile.
+            if !self.monitor.failures.is_skipped(step) {
+                self.send(step, event);
+            }
         }
     }
 
@@ -181,5 +184,45 @@ impl Eq for ErasedSinks {}
 impl fmt::Debug for ErasedSinks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("..")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        confirm::Verdict,
+        state::{Context, Service},
+    };
+
+    #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    struct Bell;
+
+    impl Service for Bell {
+        type Command = ();
+        type Reply = ();
+        type Event = ();
+
+        fn apply(&mut self, (): (), _: &mut Context<Self>) {}
+    }
+
+    #[test]
+    fn the_held_events_of_a_step_that_has_failed_are_dropped() {
+        let (events, mut subscriber) = tokio::sync::broadcast::channel(8);
+        let sinks = Sinks::<Bell>::new(events, Arc::default(), None);
+        let steps = [1, 2].map(|index| Step { index, position: 0 });
+
+        sinks.monitor.holds_results.set(true);
+        for step in steps {
+            sinks.publish(step, [()].into_iter());
+        }
+        sinks
+            .monitor
+            .failures
+            .skip(Verdict { failed: vec![steps[0]], ..Verdict::default() }.failures(), true);
+        sinks.release(&|_| true);
+
+        assert!(matches!(subscriber.try_recv(), Ok(Ok((Index(2), ())))));
+        assert!(subscriber.is_empty());
     }
 }
