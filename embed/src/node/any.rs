@@ -165,6 +165,9 @@ impl AnyNode {
         let NodeShared { submitter, monitor, .. } = &*self.shared;
 
         submitter.check_size(&command)?;
+        if self.shared.is_stopping.get() {
+            return Err(self.refuse_during_shutdown(deadline).await);
+        }
         if monitor.is_full.get() {
             return Err(too_much_unconfirmed());
         }
@@ -182,6 +185,18 @@ impl AnyNode {
             Ok(reply) => Ok(reply),
             Err(error) => Err(self.explain(error).await),
         }
+    }
+
+    /// A shutdown confirms the state, so no command may follow. The caller waits, because it may try again at once.
+    fn refuse_during_shutdown(&self, deadline: Instant) -> BoxedFuture<'_, Error> {
+        Box::pin(async move {
+            match timeout_at(deadline, self.shared.raft.stopped()).await {
+                Ok(stopped) => self.explain(Stopped::Runtime(stopped).into()).await,
+                Err(_) => Error::Unavailable(
+                    "the command was not applied, because the node is shutting down".into(),
+                ),
+            }
+        })
     }
 
     /// Submits a command that is fenced, or needs a version that this node has not reached.

@@ -181,10 +181,13 @@ impl NodeShared {
 
     /// Confirms the state after the last commands, so that no other release can give them another result.
     async fn confirm_before_shutdown(&self) {
-        let is_changed = self.monitor.changed_at() > self.monitor.standing().confirmed();
-        if is_changed {
-            let _unconfirmed = timeout(self.report_patience() / REPORT_TICKS, self.confirm_briefly()).await;
-        }
+        let is_changed = || self.monitor.changed_at() > self.monitor.standing().confirmed();
+        let is_alone = self.monitor.standing().count.voters == [self.raft.id().0];
+        let confirm = async {
+            // The commands that this node has queued may follow a comparison. Those of a peer would never end.
+            while is_changed() && self.confirm_briefly().await.is_ok() && is_alone {}
+        };
+        let _unconfirmed = timeout(self.report_patience() / REPORT_TICKS, confirm).await;
     }
 
     pub(super) async fn until_not_departed(&self) {

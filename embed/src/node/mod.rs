@@ -481,7 +481,8 @@ impl<S: Replicate> Node<S> {
         self.any().stopped().await
     }
 
-    /// Stops the node gracefully. On return, the data directory and the port can be used again.
+    /// Stops the node gracefully: it takes no further command, and confirms the results so far. On return, the data
+    /// directory and the port can be used again.
     ///
     /// If a command or a read does not return within about eight election timeouts, its thread is left behind. That keeps
     /// the directory of a state on disk locked.

@@ -66,6 +66,11 @@ impl NodeShared {
             return false;
         }
 
+        // No timer may follow the confirmation of a shutdown.
+        if self.is_stopping.get() {
+            return false;
+        }
+
         let result = self.submitter.submit_tick(Instant::now() + self.policy.tick).await;
         if let Err(error) = &result {
             debug!(node = %self.raft.id(), %error, "a tick failed");
