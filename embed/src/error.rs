@@ -1,5 +1,7 @@
 //! The crate's error types.
 
+use std::fmt;
+
 use quorate_core::{Index, NodeId};
 use quorate_runtime_tokio::{self as runtime, ProposeError, ReadError, sessions::SessionError};
 
@@ -11,8 +13,8 @@ use crate::{
 /// A result with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// The error of any call in this crate.
-#[derive(Clone, Debug, thiserror::Error)]
+/// The error of any call in this crate. `Debug` prints its message too, because `main` and `unwrap` use that.
+#[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// A setting is invalid. Nothing was changed.
@@ -127,6 +129,21 @@ const ACCEPT: &str = "To go on with whatever this release computes instead, whic
 
 const LOST_FIELD: &str = "A renamed field needs `#[serde(rename)]`";
 
+/// The `part` of [`Stopped::StateChanged`] if only the record of the last steps differs.
+pub(crate) const A_RESULT: &str = "a reply or a timer";
+
+fn advice_on_change(index: Option<Index>, part: Option<&str>) -> String {
+    match (index, part) {
+        (_, Some(A_RESULT)) => {
+            format!(
+                "If only replies have changed, run the previous release once, and shut it down gracefully. {ROLL_BACK}"
+            )
+        }
+        (Some(_), _) => ROLL_BACK.into(),
+        (None, _) => LOST_FIELD.into(),
+    }
+}
+
 const REMOVE_CAUSE: &str = "Remove the cause, and start the node again. If the disk can no longer read that directory, \
     move it away first, and the node gets the state from a peer";
 
@@ -134,7 +151,7 @@ const REPLACE_STATE: &str = "Check the disk, and start the node again: it keeps 
     from a peer. If it has none and does not start, restore a backup, or run `quorate cluster recover`";
 
 /// Why a node has stopped.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Stopped {
     /// The node was removed from its cluster.
@@ -218,7 +235,7 @@ pub enum Stopped {
          Either run the previous release, or raise `VERSION` and let `migrate` turn the change on. {}. {ACCEPT}",
         .index.map_or("the snapshot".to_owned(), |index| format!("the log up to index {index}")),
         .part.as_ref().map(|part| format!(" ({part} differs)")).unwrap_or_default(),
-        if .index.is_some() { ROLL_BACK } else { LOST_FIELD }
+        advice_on_change(*.index, .part.as_deref())
     )]
     #[non_exhaustive]
     StateChanged {
@@ -294,6 +311,18 @@ impl Stopped {
     #[must_use]
     pub const fn is_lost_state(&self) -> bool {
         matches!(self, Self::LostState(_))
+    }
+}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl fmt::Debug for Stopped {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
     }
 }
 

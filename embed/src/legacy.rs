@@ -7,10 +7,11 @@
 //! | --- | --- | --- |
 //! | 0.1.1 | 2 | It has no initial state and no versions. Snapshot 1 |
 //! | 0.1.2 | 3 | States are not confirmed in the log, but by a [`RecordedHash`]. A step cannot fail, a switch is one entry that also fires timers, and a row's hash counts default variants. Snapshot 2, tables 1 |
-//! | 0.1.3 | 4 | A cluster begins as in 0.1.2. It confirms states from *the gate*, an entry of its own. A dispute pauses nothing, a timer that fails is dropped, and random numbers come from SplitMix64. Snapshot 3, archive 1 |
+//! | 0.1.3 | 4 | A cluster begins as in 0.1.2. It confirms states from *the gate*, an entry of its own. A dispute pauses nothing, a timer that fails is dropped, its command is not hashed, and random numbers come from SplitMix64. Snapshot 3, archive 1 |
 //!
-//! All three pack a member's protocol and its application's version into one number. They also ran beside each other, so
-//! some of their entries had an effect only if every member was new enough.
+//! All three pack a member's protocol and its application's version into one number. They hash the sign of a
+//! [zero](crate::format::zero). They also ran beside each other, so some of their entries had an effect only if every member
+//! was new enough.
 
 use std::io::{self, BufRead};
 

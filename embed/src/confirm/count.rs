@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::verdicts::{Failure, Step, Unsettled, Verdicts, Vote};
-use crate::format::hash::StateHash;
+use crate::format::hash::{StateHash, is_same};
 
 /// The maximum number of open comparisons. It is reached only while no majority reports; the oldest are then dropped.
 const MAX_OPEN: usize = 64;
@@ -375,14 +375,6 @@ impl Comparison {
     fn senders_of(&self, hash: Option<StateHash>) -> Vec<u64> {
         let reports = self.reports.iter().filter(|report| !report.is_aside);
         reports.filter(|report| is_same(report.hash, hash)).map(|report| report.node).collect()
-    }
-}
-
-/// Returns whether two hashes match, or both are missing.
-fn is_same(a: Option<StateHash>, b: Option<StateHash>) -> bool {
-    match a {
-        Some(a) => b.is_some_and(|b| a.matches(b)),
-        None => b.is_none(),
     }
 }
 

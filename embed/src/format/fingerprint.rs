@@ -1,6 +1,6 @@
 //! Tells whether two values are equal, as far as serde shows them, and where they differ.
 //!
-//! Unlike a [state hash](super::hash), a fingerprint covers every detail and is never stored.
+//! Unlike a [state hash](super::hash), a fingerprint covers every detail but the sign of a [zero], and is never stored.
 
 use std::mem;
 
@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 use super::{
     hash::{mix, mix_bytes},
     walk::{Error, Group, Token, Visitor, walk},
+    zero,
 };
 
 /// A map key in a path is cut to this many characters.
@@ -158,7 +159,7 @@ impl Visitor for Hasher {
             Token::F32(value) => mix(12, value.to_bits().into()),
             Token::F64(value) => mix(13, value.to_bits()),
             Token::Char(value) => mix(14, value.into()),
-            Token::Str(value) => text(15, value),
+            Token::Str(value) => text(15, zero::unsigned(value)),
             Token::Bytes(value) => bytes(16, value),
             Token::UnitStruct(name) => text(17, name),
             Token::UnitVariant { of, name } => text(text(18, of), name),

@@ -8,7 +8,10 @@ use std::cell::Cell;
 
 use serde::{Serialize, Serializer, ser};
 
-use super::walk::{Error, MAX_DEPTH, is_ordered};
+use super::{
+    walk::{Error, MAX_DEPTH, is_ordered},
+    zero,
+};
 
 /// Returns the hash of `value`, or `None` if it is too deep or its serialization fails.
 pub(crate) fn of<T: Serialize>(value: &T) -> Option<u64> {
@@ -52,6 +55,9 @@ pub(crate) struct StateHash {
     /// The number of lists with more than one element.
     #[prost(uint64, tag = "3")]
     lists: u64,
+    /// If the state has a negative [zero], both parts as a [`legacy`](crate::legacy) hash has them.
+    #[prost(fixed64, optional, tag = "4")]
+    signed: Option<u64>,
 }
 
 thread_local! {
@@ -63,7 +69,16 @@ thread_local! {
 
 impl StateHash {
     /// Calls a `state_hash`. If that does not use the default hash, its result is the contents, and there are no lists.
-    pub(crate) fn of(state_hash: impl FnOnce() -> Option<u64>) -> Option<Self> {
+    pub(crate) fn of(state_hash: impl Fn() -> Option<u64>) -> Option<Self> {
+        zero::take_has_dropped_sign();
+        let mut hash = Self::split(&state_hash)?;
+        if zero::take_has_dropped_sign() {
+            hash.signed = zero::with_signs(|| Self::split(&state_hash)).map(Self::joined);
+        }
+        Some(hash)
+    }
+
+    fn split(state_hash: &dyn Fn() -> Option<u64>) -> Option<Self> {
         struct Reset;
 
         impl Drop for Reset {
@@ -81,7 +96,7 @@ impl StateHash {
     }
 
     /// Like [`StateHash::of`], but tells a default hash that has failed from one that is turned off.
-    pub(crate) fn try_of(state_hash: impl FnOnce() -> Option<u64>) -> Result<Option<Self>, String> {
+    pub(crate) fn try_of(state_hash: impl Fn() -> Option<u64>) -> Result<Option<Self>, String> {
         ERROR.set(None);
         if let Some(hash) = Self::of(state_hash) {
             return Ok(Some(hash));
@@ -95,11 +110,20 @@ impl StateHash {
 
     /// Wraps a hash in which the order already counts.
     pub(crate) const fn whole(contents: u64) -> Self {
-        Self { contents, order: 0, lists: 0 }
+        Self { contents, order: 0, lists: 0, signed: None }
+    }
+
+    /// Returns one number for both parts.
+    pub(crate) const fn joined(self) -> u64 {
+        mix(self.contents, self.order)
     }
 
     /// Returns whether the states are equal, as far as both releases can tell.
-    pub(crate) const fn matches(self, other: Self) -> bool {
+    pub(crate) fn matches(self, other: Self) -> bool {
+        if self.signed == Some(other.joined()) || other.signed == Some(self.joined()) {
+            return true;
+        }
+
         // If the releases count different numbers of lists, their sums cannot be compared.
         let is_order_comparable = self.lists == other.lists;
         let order_differs = is_order_comparable && self.order != other.order;
@@ -111,6 +135,14 @@ impl StateHash {
         sum.order = sum.order.wrapping_add(hash);
         sum.lists += 1;
         LISTS.set(Some(sum));
+    }
+}
+
+/// Returns whether two hashes match, or both are missing.
+pub(crate) fn is_same(a: Option<StateHash>, b: Option<StateHash>) -> bool {
+    match a {
+        Some(a) => b.is_some_and(|b| a.matches(b)),
+        None => b.is_none(),
     }
 }
 
@@ -319,7 +351,7 @@ impl<'a> Serializer for Hasher<'a> {
     }
 
     fn serialize_str(self, value: &str) -> Result<Digest, Error> {
-        Ok(Digest::text(value))
+        Ok(Digest::text(zero::to_hash(value)))
     }
 
     fn serialize_bytes(self, value: &[u8]) -> Result<Digest, Error> {
@@ -489,7 +521,12 @@ mod tests {
         let hash = split(BTreeMap::from([("a", vec![1, 2]), ("b", vec![3])]));
         assert_eq!(
             hash,
-            StateHash { contents: 0xe874_66ad_b5a8_5fe2, order: 0x61b3_e378_07ab_b6ef, lists: 1 }
+            StateHash {
+                contents: 0xe874_66ad_b5a8_5fe2,
+                order: 0x61b3_e378_07ab_b6ef,
+                lists: 1,
+                signed: None
+            }
         );
     }
 
@@ -498,6 +535,14 @@ mod tests {
         assert!(split(vec![2, 1]).matches(split(BTreeSet::from([1, 2]))));
         assert!(!split(vec![2, 1]).matches(split(vec![1, 2])));
         assert!(!split(vec![2, 1]).matches(split(BTreeSet::from([1, 3]))));
+    }
+
+    #[test]
+    fn a_negative_zero_matches_zero_and_the_hash_that_counts_its_sign() {
+        let with_sign = super::zero::with_signs(|| split(vec!["-0.0", "1"]));
+        assert!(split(vec!["-0.0", "1"]).matches(split(vec!["0.0", "1"])));
+        assert!(split(vec!["-0.0", "1"]).matches(with_sign) && with_sign.matches(split(vec!["-0.0", "1"])));
+        assert!(!split(vec!["0.0", "1"]).matches(with_sign) && !split(vec!["1", "-0.0"]).matches(with_sign));
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! | `codec`, `tagged` | Encode a serde value, and check that it decodes as itself |
 //! | `chunks` | Does that for a large value, with little memory |
 //! | `hash`, `fingerprint`, `walk` | Hash and compare serde values |
+//! | `zero` | Ignores the sign of a decimal zero |
 //! | `names`, `outline` | Find the outermost variants and fields of a type |
 //! | `values` | Tells whether decoding loses data |
 //! | `print` | Prints an encoded value without its type |
@@ -34,6 +35,7 @@ mod tagged;
 pub(crate) mod values;
 mod walk;
 pub(crate) mod weight;
+pub(crate) mod zero;
 
 pub use codec::{CodecError, decode, encode};
 pub(crate) use codec::{encode_command, printable, refusal_in, write_command};

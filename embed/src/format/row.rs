@@ -1,10 +1,11 @@
 //! [`RowHasher`]: hashes the value in a row of a table, so that replicas agree whatever their releases and hash maps.
 //!
-//! It is the [hash](super::hash) of a state, with two exceptions. Both are part of the format.
+//! It is the [hash](super::hash) of a state, with three exceptions. All are part of the format.
 //!
 //! - A field that holds the unit variant which is its serde default counts as empty. A release that adds such a field
 //!   then agrees with the one before it.
 //! - In a value that has a list whose order changes with each decoding, the order of lists does not count.
+//! - The sign of a [zero] counts.
 
 use std::{any::type_name, collections::BTreeMap, mem};
 
@@ -16,6 +17,7 @@ use super::{
     fingerprint::Fingerprint,
     hash::{self, StateHash, mix, mix_bytes},
     walk::{Error, Group, Token, Visitor, walk},
+    zero,
 };
 
 /// To find out whether an order is arbitrary, a value is decoded repeatedly, for about this many bytes in total. Two
@@ -56,7 +58,7 @@ impl RowHasher {
             None => false,
         };
 
-        let hash = || hash::without_variants(value, &ignored);
+        let hash = || zero::with_signs(|| hash::without_variants(value, &ignored));
         if has_arbitrary_order {
             // The contents of a state hash leave out the order of lists.
             StateHash::of(hash).unwrap_or_default().contents

@@ -13,7 +13,7 @@ use serde::{
     de::{MapAccess, SeqAccess, Visitor},
 };
 
-use super::{codec, hash::mix_bytes};
+use super::{codec, hash::mix_bytes, zero};
 
 /// Returns the path of a leaf of `stored` that `again`, the encoding of what it decodes as, lacks or has with another value.
 pub(crate) fn lost_value(stored: &[u8], again: &[u8]) -> Option<String> {
@@ -155,7 +155,7 @@ impl<'de> Visitor<'de> for Leaves {
     }
 
     fn visit_str<E>(self, value: &str) -> Result<Self, E> {
-        Ok(Self::one(value.as_bytes(), value.is_empty()))
+        Ok(Self::one(zero::unsigned(value).as_bytes(), value.is_empty()))
     }
 
     fn visit_bytes<E>(self, value: &[u8]) -> Result<Self, E> {

@@ -20,7 +20,8 @@ const OVERDUE_TICKS: u32 = 2;
 
 pub(super) fn dispute() -> Problem {
     let advice = "Start the missing members, roll back a new release, or restart a node whose memory may be corrupt. If \
-        that does not help, call `keep_state` or run `quorate cluster keep-state` for the member whose state to keep";
+        that does not help, or `apply` depends on a clock, on random numbers or on hash order, call `keep_state` or run \
+        `quorate cluster keep-state` for the member whose state to keep";
     Problem::new(ProblemKind::Disputed, "the members' states differ, and no majority agrees on one", advice)
 }
 

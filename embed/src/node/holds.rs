@@ -66,6 +66,16 @@ impl NodeShared {
             return;
         }
 
+        // Only a state that has a snapshot can be kept.
+        if let Some(Err(error)) = self.read_slowly(|replica| replica.export()).await {
+            if !self.monitor.is_accepting.get() {
+                return;
+            }
+            self.disk.write_note(KEEP_STATE, &[]);
+            let why = format!("its state cannot be kept, because that would not survive a restart: {error}");
+            return self.stop_and_wait(Stopped::Incompatible { why }).await;
+        }
+
         let node = self.raft.id();
         loop {
             // A sole voter must write its snapshot before anything confirms its state.

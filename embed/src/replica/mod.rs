@@ -278,14 +278,19 @@ impl<M: StateMachine> Replica<M> {
         let settings = Settings {
             version: self.version(),
             is_legacy: self.is_legacy(),
-            drops_failed_timers: self.has_earlier_rules(),
+            has_legacy_timers: self.has_earlier_rules(),
             is_out_of_space: self.is_out_of_space(),
             floor: Floor::of(self.members.timeline()),
             repeats: self.repeats,
             hashes_outcomes: self.is_sole_voter(),
-            has_other_past: self.count.rollback.is_some() || self.monitor.is_accepting.get(),
+            has_other_past: self.has_other_past(),
         };
         self.adapter.configure(self.sessions.machine_mut(), settings);
+    }
+
+    /// Returns whether the operator keeps a state that this release may not compute from the steps so far.
+    fn has_other_past(&self) -> bool {
+        self.count.rollback.is_some() || self.count.chooser().is_some() || self.monitor.is_accepting.get()
     }
 
     /// Finishes the entry `id`.
@@ -314,7 +319,13 @@ impl<M: StateMachine> Replica<M> {
 
         legacy::convert_update(&mut update, self.count.has_begun());
         let former_cluster = self.members.cluster;
+        let had_earlier_rules = self.has_earlier_rules();
         let receipt = self.members.apply(&update)?;
+
+        // A snapshot needs a new confirmation, because decoding may drop a sign that an earlier release has hashed.
+        if had_earlier_rules && !self.has_earlier_rules() {
+            self.changed(entry.id.index, 0);
+        }
 
         // From here on, the members report their disks to the list.
         if !legacy::is_old(&update) {

@@ -3,7 +3,13 @@
 use quorate_core::{Index, LogId, StateMachine};
 
 use super::Replica;
-use crate::{confirm::Record, env::notes::RECORD, error::Stopped, state::Repeat};
+use crate::{
+    confirm::Record,
+    env::notes::RECORD,
+    error::{A_RESULT, Stopped},
+    format::zero,
+    state::Repeat,
+};
 
 impl<M: StateMachine> Replica<M> {
     /// Returns whether no peer checks this replica's results, as of the current entry.
@@ -88,8 +94,9 @@ impl<M: StateMachine> Replica<M> {
             return None;
         }
 
-        let has_other_state =
-            record.hash.is_some() && self.whole_hash().is_some_and(|own| Some(own) != record.hash);
+        let is_legacy = record.cluster.is_none();
+        let own_hash = || if is_legacy { zero::with_signs(|| self.whole_hash()) } else { self.whole_hash() };
+        let has_other_state = record.hash.is_some() && own_hash().is_some_and(|own| Some(own) != record.hash);
         if !has_other_state && !record.outcomes.contradict(&self.outcomes) {
             return None;
         }
@@ -97,7 +104,7 @@ impl<M: StateMachine> Replica<M> {
         Some(match self.undecided.first() {
             Some(failure) => self.monitor.failures.applied_elsewhere(failure.step),
             None => {
-                let part = if has_other_state { self.arbitrary_field() } else { Some("a reply".into()) };
+                let part = if has_other_state { self.arbitrary_field() } else { Some(A_RESULT.into()) };
                 Stopped::StateChanged { index: Some(id.index), part }
             }
         })

@@ -54,21 +54,21 @@ use crate::format::hash;
 ///
 /// | If | Then |
 /// | --- | --- |
-/// | A node's state is not the confirmed one | It saves its state as `diverged-at-INDEX.backup` in its directory, and serves nothing until it has applied its log again or fetched a peer's state. If that happens again within 600 election timeouts (ten minutes by default), it stops with [`Stopped::Diverged`](crate::Stopped::Diverged) |
+/// | A node's state is not the confirmed one | A sole voter stops. Any other node saves its state as `diverged-at-INDEX.backup` in its directory, and serves nothing until it has applied its log again or fetched a peer's state. If that happens again within 600 election timeouts (ten minutes by default), it stops with [`Stopped::Diverged`](crate::Stopped::Diverged) |
 /// | No majority agrees | The state is *disputed*. Commands and reads fail with [`Error::Unavailable`](crate::Error::Unavailable) until one does, or you call [`Node::keep_state`](crate::Node::keep_state) |
 ///
 /// Until the next comparison, a node with a wrong state gives wrong answers.
 ///
 /// A sole voter has no peer, so it **applies each command twice**: also to a copy that it decodes from its state, or on
 /// the same rows of its tables. If the results differ, the command fails as if it had panicked, and the error names the
-/// field. The members of a larger cluster try a few commands in this way, and report a difference in their
-/// [status](crate::Status::problems).
+/// field. With a state in memory, the members of a larger cluster try a few commands in this way, and report a difference
+/// in their [status](crate::Status::problems).
 ///
-/// A node decodes at most 250 kB a second for this, and keeps the last copy meanwhile. A difference that it finds only at
-/// the next copy is reported, and the state stays as clients have seen it. A state of more than 4 MiB gets no copy, so try
-/// your commands on a small one, or in the simulator.
+/// A node decodes at most 250 kB a second for this, and goes on with the last copy meanwhile. It cannot undo a difference
+/// that it finds then. It reports that, keeps the state that clients have seen, and decodes a copy for every command in the
+/// next ten minutes. A state of more than 4 MiB gets no copy, so try your commands on a small one, or in the simulator.
 ///
-/// Events are not compared, nor is the order within a reply. Two executions can also agree by chance, as when `apply` reads
+/// Events are not compared, nor is the order within a reply or a scheduled command. Two executions can also agree by chance, as when `apply` reads
 /// the system's clock in seconds. The next start then fails, because its replay does not reproduce the state.
 ///
 /// # Panics
@@ -203,10 +203,10 @@ use crate::format::hash;
 ///   before the switch may not be able to read the log.
 ///
 /// While the members run different executables, each result waits for a second commit. A command that one of them would
-/// misread fails with [`Error::Unavailable`](crate::Error::Unavailable). A member that is down is not asked, so it may have
-/// to be upgraded before it starts again.
+/// misread fails with [`Error::Unavailable`](crate::Error::Unavailable). A member that is down or does not answer is passed
+/// over, so it may have to be upgraded before it starts again.
 ///
-/// A release does not start if it replays the log to another state,
+/// A release does not start if it replays the log to another state or to other timers,
 /// would lose a value of the state or of a pending timer, or is another application.
 ///
 /// # Rolling back
@@ -247,6 +247,7 @@ use crate::format::hash;
 ///   with several or named fields is two.
 /// - serde cannot decode a 128-bit integer inside a flattened field, or inside an untagged or internally
 ///   tagged enum.
+/// - A zero that is stored as text may lose its sign, as a `Decimal` does.
 /// - The comparison sees what serde shows. It misses `#[serde(skip)]` fields, and a mix-up of two variants of a
 ///   nested untagged enum whose fields have the same names and types. In commands and replies, it ignores order.
 ///

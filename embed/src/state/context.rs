@@ -13,11 +13,17 @@ use super::{
     Floor,
     adapter::Adapter as _,
     clock::Clock,
+    repeat::hash_unordered,
     replicate::Replicate,
     timers::{Timer, TimerId},
     timing::{Counters, Timing},
 };
-use crate::format::{codec::Declined, envelope::RandomKey, hash::scramble, write_command};
+use crate::format::{
+    codec::Declined,
+    envelope::RandomKey,
+    hash::{mix, scramble},
+    write_command,
+};
 
 /// The time, random numbers, timers and events of a [`Service`](super::Service). Every replica gets the same values.
 ///
@@ -40,6 +46,8 @@ pub struct Context<S: Replicate> {
     pub(super) random: u64,
     /// The key of that hash. Without one, as in a [`legacy`](crate::legacy) entry, the generator is SplitMix64.
     pub(super) key: Option<RandomKey>,
+    /// See [`Settings::has_legacy_timers`](super::disk::Settings::has_legacy_timers).
+    pub(super) has_legacy_timers: bool,
     /// Reused for encoding scheduled commands.
     buffer: Vec<u8>,
     /// While a command may still be rolled back: the timers that it has set, and those that it has cancelled.
@@ -82,6 +90,9 @@ pub(crate) struct StepContext {
     /// Empty without one.
     #[prost(bytes = "vec", tag = "9")]
     key: Vec<u8>,
+    /// The opposite of [`Context::has_legacy_timers`].
+    #[prost(bool, tag = "10")]
+    hashes_timers: bool,
 }
 
 impl<S: Replicate> Context<S> {
@@ -98,6 +109,7 @@ impl<S: Replicate> Context<S> {
             floor,
             random,
             key: None,
+            has_legacy_timers: false,
             buffer: Vec::new(),
             undo: None,
         }
@@ -145,6 +157,7 @@ impl<S: Replicate> Context<S> {
             timers_change: self.timing.hash().wrapping_neg(),
             floor: (self.floor != Floor::ZERO).then_some(self.floor),
             key: Vec::new(),
+            hashes_timers: !self.has_legacy_timers,
         }
     }
 
@@ -153,10 +166,15 @@ impl<S: Replicate> Context<S> {
         // A repetition of the step needs only the earlier timers, because it schedules its own again.
         record.cancelled.clear();
         for change in self.undo.iter().flatten() {
-            if let TimerChange::Cancelled { id, .. } = change
+            if let TimerChange::Cancelled { id, timer } = change
                 && id.serial() < record.scheduled
             {
                 record.cancelled.extend([id.due, id.number]);
+
+                // The repetition does not know its command.
+                if is_kept {
+                    record.timers_change = record.timers_change.wrapping_add(timer.command.hash);
+                }
             }
         }
 
@@ -176,7 +194,7 @@ impl<S: Replicate> Context<S> {
 
         // The step only sees whether a timer that it cancels exists, so the commands can be empty.
         for &[due, number] in record.cancelled.as_chunks().0 {
-            timing.set(TimerId { due, number }, &[]);
+            timing.set(TimerId { due, number }, &[], 0);
         }
 
         let context = Self::new(timing, LogId::ZERO, 0, record.version, record.floor.unwrap_or_default());
@@ -184,6 +202,7 @@ impl<S: Replicate> Context<S> {
             index: Index(record.index),
             random: record.random,
             key: record.key[..].try_into().ok(),
+            has_legacy_timers: !record.hashes_timers,
             ..context
         }
     }
@@ -298,7 +317,10 @@ impl<S: Replicate> Context<S> {
         S::Command: Serialize + DeserializeOwned,
     {
         match write_command(command, &mut self.buffer) {
-            Ok(()) => self.timing.set(id, &self.buffer),
+            Ok(()) => {
+                let hash = if self.has_legacy_timers { 0 } else { mix(id.number, hash_unordered(command)) };
+                self.timing.set(id, &self.buffer, hash);
+            }
             Err(error) => self.failure = Some(format!("a scheduled command was dropped: {error}")),
         }
 

@@ -34,7 +34,7 @@ pub struct Executor {
     pub(crate) timing: Timing,
     pub(crate) version: u32,
     pub(crate) floor: Floor,
-    drops_failed_timers: bool,
+    has_legacy_timers: bool,
     hashes_outcomes: bool,
     /// Why the replica must stop.
     pub(crate) error: Option<String>,
@@ -46,7 +46,7 @@ impl Executor {
         timing: Timing::NEW,
         version: 1,
         floor: Floor::ZERO,
-        drops_failed_timers: false,
+        has_legacy_timers: false,
         hashes_outcomes: false,
         error: None,
         sinks: ErasedSinks::EMPTY,
@@ -59,7 +59,7 @@ impl Executor {
     pub(super) const fn configure(&mut self, settings: Settings) {
         self.version = settings.version;
         self.floor = settings.floor;
-        self.drops_failed_timers = settings.drops_failed_timers;
+        self.has_legacy_timers = settings.has_legacy_timers;
         self.hashes_outcomes = settings.hashes_outcomes;
     }
 
@@ -163,6 +163,7 @@ impl Executor {
         let seed = envelope.map_or(0, |envelope| envelope.seed);
         let mut cx = Context::new(timing, entry, seed, self.version, self.floor);
         cx.key = envelope.and_then(|envelope| envelope.key);
+        cx.has_legacy_timers = self.has_legacy_timers;
         let _in_step = self.floor.enter();
 
         let sinks = self.sinks.get::<S>();
@@ -181,7 +182,6 @@ impl Executor {
             monitor,
             watcher,
             repeater: repeater.map(|repeater| repeater as &mut dyn Repeater<S>),
-            drops_failed_timers: self.drops_failed_timers,
             outcome: self.hashes_outcomes.then_some(0),
         };
 

@@ -44,9 +44,10 @@ pub(super) trait Repeater<S: Typed> {
     ) -> Result<S::Reply, Failure>;
 }
 
-/// Hashes a reply apart from its order. One that cannot be serialized reaches no caller, so all those count as equal.
-pub(crate) fn hash_reply<R: Serialize>(reply: &R) -> u64 {
-    catch(|| hash::unordered(reply)).ok().flatten().unwrap_or(0)
+/// Hashes a reply or a scheduled command apart from its order. One that cannot be serialized goes nowhere, so all those
+/// count as equal.
+pub(crate) fn hash_unordered<T: Serialize>(value: &T) -> u64 {
+    catch(|| hash::unordered(value)).ok().flatten().unwrap_or(0)
 }
 
 /// Names the first part in which two values differ, as in "`jobs[3]` in the state".

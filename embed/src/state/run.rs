@@ -9,7 +9,7 @@ use super::{
     Monitor, Typed,
     adapter::{Adapter as _, Failure, Target},
     context::{Context, Mark},
-    repeat::{Repeater, hash_reply},
+    repeat::{Repeater, hash_unordered},
     sinks::{Cause, Effect, Inputs, Sinks},
     watcher::{Finished, Input, Watcher},
 };
@@ -44,8 +44,6 @@ pub(super) struct Run<'a, S: Typed> {
     pub(super) monitor: Option<&'a Monitor>,
     pub(super) watcher: Option<&'a mut dyn Watcher<S>>,
     pub(super) repeater: Option<&'a mut dyn Repeater<S>>,
-    /// See [`Settings::drops_failed_timers`](super::disk::Settings::drops_failed_timers).
-    pub(super) drops_failed_timers: bool,
     /// The sum of the hashes of the steps that have succeeded, if the node needs it.
     pub(super) outcome: Option<u64>,
 }
@@ -79,10 +77,10 @@ impl<'a, S: Typed> Run<'a, S> {
             let Some(timer) = self.cx.timing.cancel(id) else { continue };
             self.set_running(Some(self.steps));
 
-            let reply = match self.step(&timer.command, Kind::Timer) {
+            let reply = match self.step(&timer.command.encoded, Kind::Timer) {
                 Outcome::Ran(reply) => reply,
                 Outcome::Failed { is_dropped, .. } => {
-                    has_failed = !self.drops_failed_timers;
+                    has_failed = !self.cx.has_legacy_timers;
                     if has_failed && !is_dropped {
                         self.cx.timing.retry_later(id, timer);
                     }
@@ -247,7 +245,8 @@ impl<'a, S: Typed> Run<'a, S> {
     fn add_outcome(&mut self, step: Step, reply: Option<&S::Reply>) {
         if let Some(sum) = &mut self.outcome {
             let place = mix(step.index, step.position.into());
-            *sum = sum.wrapping_add(mix(place, reply.map_or(0, hash_reply)));
+            let result = mix(reply.map_or(0, hash_unordered), self.cx.timing.hash());
+            *sum = sum.wrapping_add(mix(place, result));
         }
     }
 

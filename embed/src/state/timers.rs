@@ -40,9 +40,18 @@ impl TimerId {
 
 /// A pending timer.
 pub(crate) struct Timer {
-    pub(super) command: Arc<[u8]>,
+    pub(super) command: Scheduled,
     /// `None` unless it has failed.
     pub(super) retry: Option<Retry>,
+}
+
+/// The command of a timer.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Scheduled {
+    pub(super) encoded: Arc<[u8]>,
+    /// The hash of its value and its timer's number, because equal commands can have different encodings. It is 0 if a
+    /// [`legacy`](crate::legacy) entry has scheduled it.
+    pub(super) hash: u64,
 }
 
 /// When a timer that has failed is tried again. The tags are part of the snapshot format.
@@ -68,7 +77,7 @@ impl Failed {
     pub(super) const NONE: Self =
         Self { timers: Timers::NONE, retries: BTreeMap::new(), order: BTreeSet::new() };
 
-    pub(super) fn insert(&mut self, id: TimerId, command: Arc<[u8]>, retry: Retry) {
+    pub(super) fn insert(&mut self, id: TimerId, command: Scheduled, retry: Retry) {
         self.timers.insert(id, command);
         self.retries.insert(id, retry);
         self.order.insert((retry.at, id));
@@ -84,22 +93,22 @@ impl Failed {
 /// Encoded commands, in the order of firing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Timers {
-    pending: BTreeMap<TimerId, Arc<[u8]>>,
-    /// The sum of the ids' hashes. The commands are left out, because equal ones can have different encodings.
+    pending: BTreeMap<TimerId, Scheduled>,
+    /// The sum of the hashes of the ids and of the commands.
     hash: u64,
 }
 
 impl Timers {
     pub(super) const NONE: Self = Self { pending: BTreeMap::new(), hash: 0 };
 
-    pub(super) fn insert(&mut self, id: TimerId, command: Arc<[u8]>) {
+    pub(super) fn insert(&mut self, id: TimerId, command: Scheduled) {
+        self.hash = self.hash.wrapping_add(id.hash()).wrapping_add(command.hash);
         self.pending.insert(id, command);
-        self.hash = self.hash.wrapping_add(id.hash());
     }
 
-    pub(super) fn remove(&mut self, id: TimerId) -> Option<Arc<[u8]>> {
+    pub(super) fn remove(&mut self, id: TimerId) -> Option<Scheduled> {
         let command = self.pending.remove(&id)?;
-        self.hash = self.hash.wrapping_sub(id.hash());
+        self.hash = self.hash.wrapping_sub(id.hash()).wrapping_sub(command.hash);
         Some(command)
     }
 
@@ -112,8 +121,8 @@ impl Timers {
         self.pending.last_key_value().map(|(id, _)| *id)
     }
 
-    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (TimerId, &[u8])> {
-        self.pending.iter().map(|(id, command)| (*id, &**command))
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (TimerId, &Scheduled)> {
+        self.pending.iter().map(|(id, command)| (*id, command))
     }
 
     /// Returns 0 if there are no timers.

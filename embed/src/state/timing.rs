@@ -1,8 +1,8 @@
 //! The replicated state behind a [`Context`](super::Context): the clock and the timers. It also holds the idempotency
 //! keys, unless the state is in tables.
 //!
-//! In a snapshot it is [`TIMING`], a [`Header`], and for each timer its due time and number as 8 little-endian bytes
-//! each, and its command. Each key follows, with its command's hash and its expiry in the same form, and its reply. The
+//! In a snapshot it is [`TIMING`], a [`Header`], and for each timer its due time, number and hash as 8 little-endian
+//! bytes each, and its command. Each key follows, with its command's hash and its expiry in the same form, and its reply. The
 //! header, each command and each reply are preceded by their length. If none of this was ever used, it takes no bytes.
 
 use std::{
@@ -16,7 +16,7 @@ use quorate_core::{Index, LogId};
 use super::{
     clock::Clock,
     keys::{KeyStore as _, Keys, Remembered},
-    timers::{CALENDAR, Failed, Retry, Timer, TimerId, Timers},
+    timers::{CALENDAR, Failed, Retry, Scheduled, Timer, TimerId, Timers},
 };
 use crate::format::{envelope::Envelope, keyed::KeyId, markers::TIMING};
 
@@ -57,6 +57,9 @@ struct Header {
     /// Belong to the first timers, which have failed.
     #[prost(message, repeated, tag = "5")]
     retries: Vec<Retry>,
+    /// The timers of a [`legacy`](crate::legacy) snapshot have no hashes.
+    #[prost(bool, tag = "6")]
+    has_hashes: bool,
 }
 
 impl Timing {
@@ -122,8 +125,8 @@ impl Timing {
         self.scheduled = counters.scheduled;
     }
 
-    pub(super) fn set(&mut self, id: TimerId, command: &[u8]) {
-        self.timers_for(id).insert(id, command.into());
+    pub(super) fn set(&mut self, id: TimerId, command: &[u8], hash: u64) {
+        self.timers_for(id).insert(id, Scheduled { encoded: command.into(), hash });
     }
 
     pub(crate) fn cancel(&mut self, id: TimerId) -> Option<Timer> {
@@ -154,13 +157,13 @@ impl Timing {
         if id.is_calendar() { &mut self.dates } else { &mut self.delays }
     }
 
-    fn timers(&self) -> impl Iterator<Item = (TimerId, &[u8])> {
+    fn timers(&self) -> impl Iterator<Item = (TimerId, &Scheduled)> {
         self.failed.timers.iter().chain(self.delays.iter()).chain(self.dates.iter())
     }
 
     /// Returns the commands of all pending timers.
     pub(super) fn commands(&self) -> impl Iterator<Item = &[u8]> {
-        self.timers().map(|(_, command)| command)
+        self.timers().map(|(_, command)| &*command.encoded)
     }
 
     /// Returns the first `limit` timers that are due, the most overdue first.
@@ -243,14 +246,16 @@ impl Timing {
 
         let pending = self.pending_timers() as u64;
         let retries = self.failed.retries.values().copied().collect();
-        let header = Header { clock: self.clock, scheduled: self.scheduled, pending, keys, retries };
+        let header =
+            Header { clock: self.clock, scheduled: self.scheduled, pending, keys, retries, has_hashes: true };
         out.write_all(&[TIMING])?;
         write_bytes(&header.encode_to_vec(), out)?;
 
         for (id, command) in self.timers() {
             out.write_all(&id.due.to_le_bytes())?;
             out.write_all(&id.number.to_le_bytes())?;
-            write_bytes(command, out)?;
+            out.write_all(&command.hash.to_le_bytes())?;
+            write_bytes(&command.encoded, out)?;
         }
 
         for (key, remembered) in self.keys.iter() {
@@ -269,14 +274,15 @@ impl Timing {
         input.consume(1);
 
         let mut buffer = Vec::new();
-        let Header { clock, scheduled, pending, keys, retries } =
+        let Header { clock, scheduled, pending, keys, retries, has_hashes } =
             Header::decode(read_bytes(input, &mut buffer)?)?;
         let mut timing = Self { clock, scheduled, ..Self::NEW };
 
         let mut retries = retries.into_iter();
         for _ in 0..pending {
             let id = TimerId { due: read_number(input)?, number: read_number(input)? };
-            let command = read_bytes(input, &mut buffer)?.into();
+            let hash = if has_hashes { read_number(input)? } else { 0 };
+            let command = Scheduled { encoded: read_bytes(input, &mut buffer)?.into(), hash };
             timing.put_back(id, Timer { command, retry: retries.next() });
         }
 
@@ -350,29 +356,26 @@ mod tests {
         timing.advance(LogId::new(Term(4), Index(2)), stamped(4));
         timing.advance(LogId::new(Term(4), Index(3)), stamped(5));
         let id = timing.reserve(Index(3), Duration::from_nanos(7001));
-        timing.set(id, b"ab");
+        timing.set(id, b"ab", 5);
         timing.write(&mut bytes).unwrap();
         let expected =
-            b"\xf9\x10\0\0\0\0\0\0\0\x0a\x0a\x08\x01\x10\x02\x18\x03\x20\x04\x28\x05\x10\x01\x18\x01\
-            \x09\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0ab";
+            b"\xf9\x12\0\0\0\0\0\0\0\x0a\x0a\x08\x01\x10\x02\x18\x03\x20\x04\x28\x05\x10\x01\x18\x01\x30\x01\
+            \x09\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0ab";
         assert_eq!(bytes, expected);
         assert_eq!(Timing::read(&mut &bytes[..]).unwrap(), timing);
         assert!((1..bytes.len()).all(|length| Timing::read(&mut &bytes[..length]).is_err()));
     }
 
     #[test]
-    fn the_encoding_of_calendar_timers_and_keys_is_stable() {
+    fn calendar_timers_without_hashes_and_keys_are_read() {
         let mut timing = Timing::NEW;
         let id = timing.reserve_at(Duration::from_micros(9));
-        timing.set(id, b"a");
+        timing.set(id, b"a", 0);
         timing.keys.add([b'k'; 16], Remembered { command_hash: 1, expiry: 2, reply: b"r"[..].into() });
 
-        let mut bytes = Vec::new();
-        timing.write(&mut bytes).unwrap();
-        let expected = b"\xf9\x08\0\0\0\0\0\0\0\x0a\0\x10\x01\x18\x01\x20\x01\
+        let bytes = b"\xf9\x08\0\0\0\0\0\0\0\x0a\0\x10\x01\x18\x01\x20\x01\
             \x09\0\0\0\0\0\0\0\0\0\0\0\0\0\x10\0\x01\0\0\0\0\0\0\0a\
             kkkkkkkkkkkkkkkk\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0r";
-        assert_eq!(bytes, expected);
         assert_eq!(Timing::read(&mut &bytes[..]).unwrap(), timing);
         assert!((1..bytes.len()).all(|length| Timing::read(&mut &bytes[..length]).is_err()));
     }
@@ -382,8 +385,8 @@ mod tests {
         let mut timing = Timing::NEW;
         let [failing, later] =
             [0, 1 << 40].map(|micros| timing.reserve(Index(0), Duration::from_micros(micros)));
-        timing.set(failing, b"a");
-        timing.set(later, b"b");
+        timing.set(failing, b"a", 1);
+        timing.set(later, b"b", 2);
         let hash = timing.hash();
 
         for seconds in [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300] {
@@ -434,7 +437,7 @@ mod tests {
         };
         due_at(&mut timing, 1, 0);
         let id = timing.reserve(Index(2), Duration::from_micros(10));
-        timing.set(id, b"");
+        timing.set(id, b"", 0);
         assert_eq!([(3, 50), (4, 59), (5, 60)].map(|(index, at)| due_at(&mut timing, index, at)), [0, 0, 1]);
     }
 }

@@ -8,7 +8,7 @@ use crate::{
     state::{
         Context,
         disk::Rejected,
-        repeat::{differs_in, hash_reply, name_difference},
+        repeat::{differs_in, hash_unordered, name_difference},
     },
 };
 
@@ -79,7 +79,7 @@ impl<S: TableService> Execution<S> {
         let Some((first_reply, first)) = &self.0 else { return Some("the result".into()) };
 
         // A command that returns an error changes nothing.
-        if hash_reply(reply) != hash_reply(first_reply) {
+        if hash_unordered(reply) != hash_unordered(first_reply) {
             Some(name_difference(reply, first_reply, "the reply"))
         } else if reply.is_ok() && changes.rows != first.rows {
             Some("a row that it writes".into())

@@ -147,7 +147,7 @@ fn try_open(dir: &tempfile::TempDir) -> Result<Rows<Writes>, quorate_core::State
         is_legacy: false,
         is_out_of_space: false,
         floor: Default::default(),
-        drops_failed_timers: false,
+        has_legacy_timers: false,
         repeats: Repeat::None,
         hashes_outcomes: false,
         has_other_past: false,

@@ -18,6 +18,7 @@ use quorate::{
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
+use crate::sole_voter::{PRICES, Shop};
 use crate::support::{Log, Site, stop_all, until, within};
 
 /// Adds `STEP` for each command. A read can corrupt it, as faulty memory would.
@@ -248,6 +249,20 @@ async fn nobody_answers_during_a_dispute() {
     // None of the refused commands takes effect.
     cluster.node(0).keep_state(cluster.node(0).id()).await.unwrap();
     until_total(cluster.node(2), 100).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_member_whose_tables_were_kept_starts_again() {
+    let mut cluster = Cluster::start_with(3, |builder, _| builder.start_tables::<Shop<0>>()).await.unwrap();
+    cluster.node(0).propose(None).await.unwrap().unwrap();
+    until(async || cluster.node(1).status().await.is_diverged).await;
+
+    cluster.node(1).keep_state(cluster.node(1).id()).await.unwrap();
+    let kept = cluster.node(1).read(|view| view.get(PRICES, 0)).await.unwrap();
+    for position in [1, 0, 1] {
+        cluster.restart([position]).await.unwrap();
+        assert_eq!(cluster.node(position).read(|view| view.get(PRICES, 0)).await.unwrap(), kept);
+    }
 }
 
 #[tokio::test(start_paused = true)]

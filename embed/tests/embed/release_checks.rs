@@ -311,6 +311,34 @@ async fn a_release_that_would_lose_a_value_of_a_pending_timer_does_not_start() {
 }
 
 #[tokio::test]
+async fn a_release_that_would_schedule_another_command_does_not_start() {
+    #[derive(Clone, Debug, Serialize, Deserialize)]
+    struct Refunds<const FEE: u64>;
+
+    impl<const FEE: u64> Service for Refunds<FEE> {
+        type Command = u64;
+        type Reply = ();
+        type Event = ();
+
+        fn apply(&mut self, cents: u64, cx: &mut Context<Self>) {
+            cx.schedule(Duration::from_secs(3600), cents - FEE);
+        }
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let node = open(&dir, Refunds::<0>).await.unwrap();
+    node.propose(100).await.unwrap();
+    node.shutdown().await;
+
+    let error = open(&dir, Refunds::<10>).await.unwrap_err();
+    assert!(matches!(error, Error::Stopped(Stopped::StateChanged { .. })), "{error}");
+
+    // This is what `main` prints.
+    assert!(format!("{error:?}").contains("run the previous release"), "{error:?}");
+    open(&dir, Refunds::<0>).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_release_that_cannot_decode_a_pending_timer_does_not_start() {
     for with_snapshot in [false, true] {
         let dir = tempfile::tempdir().unwrap();

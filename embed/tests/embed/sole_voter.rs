@@ -7,11 +7,12 @@ use std::{
 
 use quorate::{
     App, Error, ProblemKind, Stopped,
+    service::{Context, Service},
     tables::{AnyTable, Table, TableApp, Tx},
     testing::Cluster,
 };
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::{task::JoinSet, time::sleep};
 
 use crate::support::{Site, copy_dir, has_problem, open, until, within};
 
@@ -33,25 +34,32 @@ enum Command {
     /// Adds a job with the next id.
     Open,
     ListWorkers,
+    /// Schedules a command that names the first workers.
+    AssignLater,
 }
 
-impl App for Desk {
+impl Service for Desk {
     type Command = Command;
     type Reply = Vec<u32>;
+    type Event = ();
 
-    fn apply(&mut self, command: Command) -> Vec<u32> {
+    fn apply(&mut self, command: Command, cx: &mut Context<Self>) -> Vec<u32> {
+        let first_two = self.workers.iter().take(2).fold(0, |all, worker| all * 10_000 + worker);
         match command {
             Command::Hire(bytes) => {
                 self.workers.extend(0..10_000);
                 self.ballast = "x".repeat(bytes);
             }
             Command::Assign(job) => {
-                let first_two = self.workers.iter().take(2).fold(0, |all, worker| all * 10_000 + worker);
                 self.jobs.insert(job, first_two);
+            }
+            Command::AssignLater => {
+                cx.schedule(Duration::from_secs(60), Command::Assign(first_two));
             }
             Command::Open => {
                 self.last_id += 1;
                 self.jobs.insert(self.last_id, 0);
+                return vec![self.last_id];
             }
             Command::ListWorkers => return self.workers.iter().copied().collect(),
         }
@@ -86,6 +94,13 @@ async fn a_command_that_depends_on_the_order_of_a_hash_set_fails() {
         cluster.restart([0]).await.unwrap();
         assert_eq!(jobs(&cluster).await, [].into());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn so_does_one_whose_timer_depends_on_it() {
+    let cluster = alone().await;
+    cluster.node(0).propose(Command::Hire(0)).await.unwrap();
+    assert_differs(&cluster.node(0).propose(Command::AssignLater).await, "a timer");
 }
 
 #[tokio::test(start_paused = true)]
@@ -129,6 +144,60 @@ async fn a_difference_that_is_found_late_keeps_what_clients_have_seen() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_skipped_field_that_is_found_late_is_not_lost_to_a_snapshot() {
+    let mut cluster = alone().await;
+
+    // The copy for the third command lacks the last id, and takes the whole budget.
+    for command in [Command::Open, Command::Hire(3 << 20), Command::ListWorkers] {
+        cluster.node(0).propose(command).await.unwrap();
+    }
+    assert_eq!(cluster.node(0).propose(Command::Open).await.unwrap(), [2]);
+    assert!(has_problem(cluster.node(0), ProblemKind::Application).await);
+
+    sleep(Duration::from_secs(30)).await;
+    cluster.restart([0]).await.unwrap();
+    assert_eq!(cluster.node(0).read(|desk| desk.last_id).await.unwrap(), 2);
+}
+
+/// Replies with its total times `UNIT`.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+struct Meter<const UNIT: u64>(u64);
+
+impl<const UNIT: u64> App for Meter<UNIT> {
+    type Command = ();
+    type Reply = u64;
+
+    fn apply(&mut self, (): ()) -> u64 {
+        self.0 += 1;
+        self.0 * UNIT
+    }
+}
+
+#[tokio::test]
+async fn a_shutdown_under_load_leaves_no_reply_that_the_next_release_must_reproduce() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = open(&dir, Meter::<1>(0)).await.unwrap();
+
+    let mut clients = JoinSet::new();
+    for _ in 0..16 {
+        let node = node.clone();
+        clients.spawn(async move {
+            let mut last = 0;
+            while let Ok(total) = node.propose(()).await {
+                last = total;
+            }
+            last
+        });
+    }
+    until(async || node.read(|meter| meter.0 > 100).await.unwrap()).await;
+    node.shutdown().await;
+    let acknowledged = clients.join_all().await.into_iter().max().unwrap();
+
+    let node = open(&dir, Meter::<1000>(0)).await.unwrap();
+    assert_eq!(node.propose(()).await.unwrap(), (acknowledged + 1) * 1000);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_cluster_reports_a_skipped_field_before_any_member_restarts() {
     let cluster = Cluster::start(Desk::default).await.unwrap();
     for _ in 0..2 {
@@ -137,10 +206,10 @@ async fn a_cluster_reports_a_skipped_field_before_any_member_restarts() {
     until(async || has_problem(cluster.node(0), ProblemKind::Application).await).await;
 }
 
-const PRICES: Table<u32, u32> = Table::new("prices");
+pub(crate) const PRICES: Table<u32, u32> = Table::new("prices");
 
 /// Stores a price less `DISCOUNT`, or for no price an arbitrary one.
-struct Shop<const DISCOUNT: u32>;
+pub(crate) struct Shop<const DISCOUNT: u32>;
 
 impl<const DISCOUNT: u32> TableApp for Shop<DISCOUNT> {
     type Command = Option<u32>;

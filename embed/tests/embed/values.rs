@@ -8,6 +8,8 @@ use std::{
 use quorate::{
     App, Error, Machine,
     core::{Entry, EntryKind, Index, LogId, StateMachine as _},
+    tables::{AnyTable, Table, TableApp, Tx},
+    testing::Cluster,
 };
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -131,6 +133,19 @@ async fn lossy_state_keeps_its_log_and_a_lossy_reply_fails_its_caller() {
     }
 }
 
+#[tokio::test]
+async fn a_start_that_is_to_keep_a_lossy_state_fails_and_the_next_one_works() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = open(&dir, EMPTY).await.unwrap();
+    node.propose(Spoil::Job).await.unwrap_err();
+    node.shutdown().await;
+
+    quorate::backup::keep_state(&dir).unwrap();
+    let error = open(&dir, EMPTY).await.unwrap_err().to_string();
+    assert!(error.contains("cannot be kept") && error.contains("`jobs[1]`"), "{error}");
+    open(&dir, EMPTY).await.unwrap();
+}
+
 #[test]
 fn a_state_whose_own_hash_would_change_is_not_written() {
     #[derive(Clone, Default, Serialize, Deserialize)]
@@ -175,7 +190,7 @@ async fn a_set_that_is_serialized_as_a_list_is_an_error_that_names_the_field() {
 
     for size in [1, 3] {
         let start = |builder: quorate::Builder, _| builder.start(Cell(Tagged { tags: Set([].into()) }));
-        let cluster = quorate::testing::Cluster::start_with(size, start).await.unwrap();
+        let cluster = Cluster::start_with(size, start).await.unwrap();
         let node = cluster.node(0);
         let result = node.propose(Tagged { tags: Set((0..50).collect()) }).await.map(drop);
 
@@ -292,4 +307,97 @@ async fn the_deepest_value_fits_on_every_stack() {
     assert_eq!(open(&dir, Cell(NONE)).await.unwrap().read(|cell| cell.0.clone()).await.unwrap(), deepest);
     // The same in the second format.
     assert_eq!(as_reply(&(None, Value::Null), &(Some(()), nested(255, Value::Null))), Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sole_voter_does_not_go_on_unchecked_once_a_list_has_an_arbitrary_order() {
+    let start = |builder: quorate::Builder, _| builder.start(Roster { tags: Set([].into()), count: 0 });
+    let cluster = Cluster::start_with(1, start).await.unwrap();
+
+    // Two executions have the same order of two items half of the time.
+    while cluster.node(0).propose(true).await.is_err() {}
+    let result = cluster.node(0).propose(false).await;
+    assert!(matches!(&result, Err(Error::Panicked { why, .. }) if why.contains("`tags")), "{result:?}");
+}
+
+/// Counts the commands. `true` also sets two tags.
+#[derive(Clone, Serialize, Deserialize)]
+struct Roster {
+    tags: Set,
+    count: u64,
+}
+
+impl App for Roster {
+    type Command = bool;
+    type Reply = ();
+
+    fn apply(&mut self, sets_tags: bool) {
+        self.count += 1;
+        if sets_tags {
+            self.tags = Set([1, 2].into());
+        }
+    }
+}
+
+/// Like a `Decimal`, it is stored as text, and a zero loses its sign when it is decoded.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(from = "String")]
+struct Amount(String);
+
+impl From<String> for Amount {
+    fn from(text: String) -> Self {
+        Self(if text == "-0.00" { "0.00".into() } else { text })
+    }
+}
+
+/// Each command books an amount with the opposite sign.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Refunds(Vec<Amount>);
+
+impl App for Refunds {
+    type Command = Amount;
+    type Reply = Amount;
+
+    fn apply(&mut self, Amount(amount): Amount) -> Amount {
+        self.0.push(Amount(format!("-{amount}")));
+        Amount(format!("-{amount}"))
+    }
+}
+
+const REFUNDS: Table<(), Amount> = Table::new("refunds");
+
+impl TableApp for Refunds {
+    type Command = Amount;
+    type Reply = Option<Amount>;
+    type Error = ();
+    const TABLES: &'static [&'static dyn AnyTable] = &[&REFUNDS];
+
+    fn apply(tx: &mut Tx, Amount(amount): Amount) -> Result<Option<Amount>, ()> {
+        tx.insert(REFUNDS, (), Amount(format!("-{amount}")));
+        Ok(tx.get(REFUNDS, ()))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_negative_zero_counts_as_the_zero_that_it_is_decoded_as() {
+    let zero = || Amount("0.00".into());
+    for size in [1, 3] {
+        let mut cluster = Cluster::start_with(size, |it, _| it.start(Refunds::default())).await.unwrap();
+        for _ in 0..2 {
+            assert_eq!(cluster.node(0).propose(zero()).await.unwrap(), zero());
+            cluster.node(0).raft().snapshot().await.unwrap();
+            cluster.restart([0]).await.unwrap();
+        }
+        assert_eq!(cluster.node(0).propose(Amount("-0.00".into())).await.unwrap(), zero());
+        cluster.node(0).raft().snapshot().await.unwrap();
+        for node in (0..size).map(|position| cluster.node(position)) {
+            assert_eq!((node.status().await.problem, node.raft().snapshot_counts().received), (None, 0));
+        }
+    }
+
+    let mut cluster = Cluster::start_with(1, |it, _| it.start_tables::<Refunds>()).await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(cluster.node(0).propose(zero()).await.unwrap(), Ok(Some(zero())));
+        cluster.restart([0]).await.unwrap();
+    }
 }

@@ -51,8 +51,8 @@ pub struct Settings {
     pub(crate) version: u32,
     /// Whether the entries follow the [`legacy`](crate::legacy) rules of a log without confirmations.
     pub(crate) is_legacy: bool,
-    /// Whether a timer that fails is dropped, as in the entries of all earlier releases.
-    pub(crate) drops_failed_timers: bool,
+    /// Whether a timer that fails is dropped, and its command is not hashed, as in the entries of all earlier releases.
+    pub(crate) has_legacy_timers: bool,
     /// Whether a voter's disk is nearly full.
     pub(crate) is_out_of_space: bool,
     pub(crate) floor: Floor,

@@ -5,16 +5,18 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::{
-    format::{codec, hash::StateHash},
+    format::{
+        codec,
+        hash::{StateHash, is_same},
+    },
     problem::{Problem, ProblemKind, catch},
     state::{
         Context, Monitor, Service,
         adapter::Failure,
-        repeat::{MAKE_DETERMINISTIC, Repeat, Repeater, differs_in, hash_reply, name_difference},
+        repeat::{MAKE_DETERMINISTIC, Repeat, Repeater, differs_in, hash_unordered, name_difference},
     },
 };
 
@@ -117,8 +119,8 @@ impl<A: Service> Repeater<A> for Repeating<'_, A> {
         encoded: &[u8],
         cx: &mut Context<A>,
     ) -> Result<<A as Service>::Reply, Failure> {
-        let fresh = self.second.is_decoding_due(self.repeats).then(|| self.decode(app)).flatten();
-        self.second.was_fresh = fresh.is_some();
+        let is_fresh = self.second.is_decoding_due(self.repeats) && self.decode(app, encoded, cx).is_some();
+        self.second.was_fresh = is_fresh;
 
         // A panic leaves no copy behind.
         let Some(mut copy) = self.second.copy.take() else { return Ok(app.apply(command, cx)) };
@@ -132,59 +134,56 @@ impl<A: Service> Repeater<A> for Repeating<'_, A> {
         };
 
         // Only a new copy shows that this very step is at fault.
-        let undo =
-            fresh.as_ref().filter(|_| is_strict).and_then(|bytes| Some((catch(|| app.clone()).ok()?, bytes)));
+        let before = if is_fresh && is_strict { catch(|| app.clone()).ok() } else { None };
         let mark = cx.mark(true);
         let reply = app.apply(command, cx);
         let own = Execution { reply, timers: cx.timing.hash() };
 
-        let states = fresh.is_some().then_some((&*app, &copy));
-        let Some(part) = own.difference(&trial, states) else {
+        let Some(part) = own.difference(&trial, is_fresh.then_some((&*app, &copy))) else {
             self.second.copy = self.repeats.is_for_sole_voter().then_some(copy);
             return Ok(own.reply);
         };
-        let Some((before, bytes)) = undo else {
+        let Some(before) = before else {
+            // The real context has the step's events by now.
             self.report(&part);
+            self.suspect(app, encoded, &mut Context::default());
             return Ok(own.reply);
         };
 
         *app = before;
         cx.reset_to(mark);
-        self.second.suspected_until = Some(Instant::now() + SUSPICION);
-
-        // Earlier steps may then have agreed by chance. A skipped field, though, survives only in the log.
-        if varies(bytes, encoded, cx, &trial, &copy) {
-            self.monitor.note_unreproducible();
-        }
+        self.suspect(app, encoded, cx);
         Err(Failure::Failed(format!("has failed, because {}", differs_in(&part))))
     }
 }
 
 impl<A: Service> Repeating<'_, A> {
-    /// Compares the state with the last copy, and decodes a new one if it can. Returns its bytes.
-    fn decode(&mut self, app: &A) -> Option<Bytes> {
+    /// Compares the state with the last copy, and decodes a new one for the step `encoded` if it can.
+    fn decode(&mut self, app: &A, encoded: &[u8], cx: &mut Context<A>) -> Option<()> {
         let divisor = if self.repeats.is_for_sole_voter() { 1 } else { SAMPLE_DIVISOR };
         let last = self.second.copy.take().filter(|_| !self.second.was_fresh);
 
         // A state that cannot be serialized is reported by its next hash or snapshot.
-        let encoded = catch(|| {
+        let state = catch(|| {
             let bytes = codec::encode_up_to(app, MAX_BYTES / divisor)?;
             Some((bytes, hash_of(app)?))
         });
-        let encoded = encoded.ok().flatten();
+        let state = state.ok().flatten();
 
         self.second.bytes = None;
-        let size = encoded.as_ref().map_or(MAX_BYTES / divisor, |(bytes, _)| bytes.len());
+        let size = state.as_ref().map_or(MAX_BYTES / divisor, |(bytes, _)| bytes.len());
         self.second.spend(size.max(MIN_BYTES) * divisor, self.monitor.hashed().took);
-        let (bytes, hash) = encoded?;
+        let (bytes, hash) = state?;
 
-        if let Some(last) = last.filter(|last| hash_of(last) != Some(hash)) {
+        if let Some(last) = last.filter(|last| !is_same(hash_of(last), Some(hash))) {
             self.report(&name_difference(app, &last, "the state"));
+            self.suspect(app, encoded, cx);
         }
 
-        // Neither is this an execution of the same state. It gets no snapshot either, so the log keeps it.
+        // A copy with other contents would not be an execution of the same state. That gets no snapshot either, so the log
+        // keeps it. One whose lists have an arbitrary order goes on, and fails the step.
         let copy = catch(|| decode_in_another_order::<A>(&bytes)).ok()??;
-        if hash_of(&copy) != Some(hash) {
+        if hash_of(&copy).is_none_or(|copied| copied.contents != hash.contents) {
             let why = format!("{} changes when it is decoded", name_difference(app, &copy, "the state"));
             self.monitor.problems.judge_serialization("copy", "copied", Some(&why));
             return None;
@@ -193,17 +192,25 @@ impl<A: Service> Repeating<'_, A> {
 
         self.second.bytes = Some(size);
         self.second.copy = Some(copy);
-        Some(bytes)
+        Some(())
     }
 
-    /// Reports a difference that fails no step. The state that clients have seen is kept.
-    fn report(&mut self, part: &str) {
+    /// Reports a difference that fails no step.
+    fn report(&self, part: &str) {
         let what = format!("{part} has differed between two executions of the same commands");
         let problem = Problem::new(ProblemKind::Application, what, MAKE_DETERMINISTIC);
         self.monitor.problems.log_and_set("repeat", problem);
+    }
 
-        if self.repeats.is_for_sole_voter() {
-            self.second.suspected_until = Some(Instant::now() + SUSPICION);
+    /// After a difference, has a sole voter check each step, and keep the state that clients have seen.
+    fn suspect(&mut self, app: &A, encoded: &[u8], cx: &mut Context<A>) {
+        if !self.repeats.is_for_sole_voter() {
+            return;
+        }
+        self.second.suspected_until = Some(Instant::now() + SUSPICION);
+
+        // Earlier steps may have agreed by chance, which takes a snapshot. A skipped field, though, survives only in the log.
+        if !needs_skipped_field(app, encoded, cx) {
             self.monitor.note_unreproducible();
         }
     }
@@ -212,9 +219,11 @@ impl<A: Service> Repeating<'_, A> {
 impl<A: Service> Execution<A> {
     /// Names what differs from the `other` execution. With `states`, it compares those after the two as well.
     fn difference(&self, other: &Self, states: Option<(&A, &A)>) -> Option<String> {
-        if let Some((ours, theirs)) = states.filter(|(ours, theirs)| hash_of(*ours) != hash_of(*theirs)) {
+        if let Some((ours, theirs)) =
+            states.filter(|(ours, theirs)| !is_same(hash_of(*ours), hash_of(*theirs)))
+        {
             Some(name_difference(ours, theirs, "the state"))
-        } else if hash_reply(&self.reply) != hash_reply(&other.reply) {
+        } else if hash_unordered(&self.reply) != hash_unordered(&other.reply) {
             Some(name_difference(&self.reply, &other.reply, "the reply"))
         } else {
             (self.timers != other.timers).then(|| "a timer".into())
@@ -249,18 +258,18 @@ fn try_on<A: Service>(copy: &mut A, encoded: &[u8], cx: &mut Context<A>) -> Resu
     }
 }
 
-/// Returns whether a step differs even between copies of the same `bytes`, given one `trial` and its state `after`.
-fn varies<A: Service>(
-    bytes: &[u8],
-    encoded: &[u8],
-    cx: &mut Context<A>,
-    trial: &Execution<A>,
-    after: &A,
-) -> bool {
-    (0..EXTRA_COPIES).filter_map(|_| codec::decode(bytes).ok()).any(|mut copy: A| {
-        let again = try_on(&mut copy, encoded, cx).ok();
-        again.is_none_or(|again| again.difference(trial, Some((&copy, after))).is_some())
-    })
+/// Returns whether a step has one result on all decoded copies of `app`, and another on its clone.
+fn needs_skipped_field<A: Service>(app: &A, encoded: &[u8], cx: &mut Context<A>) -> bool {
+    let Ok((Ok(bytes), clone)) = catch(|| (codec::encode(app), app.clone())) else { return false };
+    let decode = || catch(|| codec::decode::<A>(&bytes).ok()).ok().flatten();
+    let mut result_on = |mut copy: A| {
+        let execution = try_on(&mut copy, encoded, cx).ok()?;
+        Some((hash_of(&copy).map(StateHash::joined), hash_unordered(&execution.reply), execution.timers))
+    };
+
+    let own = result_on(clone);
+    let first = decode().and_then(&mut result_on);
+    first != own && (0..EXTRA_COPIES).all(|_| decode().and_then(&mut result_on) == first)
 }
 
 /// Returns `None` if the application wants no comparison, or the hash fails.

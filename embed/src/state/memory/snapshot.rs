@@ -16,9 +16,10 @@ use crate::{
         chunks::Chunks,
         codec::{self, Decoded},
         fingerprint::Fingerprint,
-        hash::StateHash,
+        hash::{StateHash, is_same},
         markers::{ON_DISK, SPLIT_HASH},
         stream::{BUFFER_BYTES, Stream, stream},
+        zero,
     },
     legacy,
     state::{Service, Timing, repeat::name_difference},
@@ -72,7 +73,7 @@ fn read_back_in_chunks<A: Service>(app: &A) -> Result<(Chunks, Option<StateHash>
     let mut hash = None;
     let has_same_hash = |copy: &A| {
         hash = hash_of(app);
-        hash_of(copy) == hash
+        is_same(hash_of(copy), hash)
     };
 
     match Chunks::verified(app, has_same_hash) {
@@ -94,7 +95,7 @@ pub(super) fn read_back<A: Service>(app: &A) -> Result<(Bytes, Option<StateHash>
     }
 
     let hash = hash_of(app);
-    if hash_of(&copy) == hash {
+    if is_same(hash_of(&copy), hash) {
         return Ok((bytes, hash));
     }
 
@@ -178,7 +179,9 @@ pub(super) fn restore<A: Service>(
 
     let hashes = match stored? {
         Some(StoredHash::Split(stored)) => hash_of(&app).zip(Some(stored)),
-        Some(StoredHash::Whole(stored)) => app.state_hash().map(StateHash::whole).zip(Some(stored)),
+        Some(StoredHash::Whole(stored)) => {
+            zero::with_signs(|| app.state_hash()).map(StateHash::whole).zip(Some(stored))
+        }
         None => None,
     };
     let differs = hashes.is_some_and(|(own, stored)| !own.matches(stored));

@@ -9,9 +9,14 @@ use std::{
     cell::Cell,
     hash::{DefaultHasher, Hash as _, Hasher as _},
     sync::Arc,
+    time::Duration,
 };
 
-use quorate::{App, Error, ProblemKind, Stopped, cluster::environment::KEEP_STATE};
+use quorate::{
+    Error, ProblemKind, Stopped,
+    cluster::environment::KEEP_STATE,
+    service::{Context, Service},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -43,6 +48,8 @@ const OPERATOR_INTERVAL: u64 = 4_000_000;
 /// How long the operator waits for a start that is to keep its state, in µs.
 const ACCEPT_PATIENCE: u64 = 15_000_000;
 
+const BONUS_DELAY: Duration = Duration::from_secs(2);
+
 /// What a sixth of the deposits depend on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Mistake {
@@ -50,11 +57,14 @@ pub(super) enum Mistake {
     HashOrder(u64),
     /// A counter with `#[serde(skip)]`.
     SkippedField,
+    /// The command of a timer depends on the first item of a large hash set.
+    TimerCommand,
 }
 
 impl Mistake {
     const COIN: Self = Self::HashOrder(2);
-    pub(super) const ALL: [Self; 3] = [Self::COIN, Self::HashOrder(u64::MAX), Self::SkippedField];
+    pub(super) const ALL: [Self; 4] =
+        [Self::COIN, Self::HashOrder(u64::MAX), Self::SkippedField, Self::TimerCommand];
 }
 
 thread_local! {
@@ -80,6 +90,7 @@ impl Default for Salt {
 pub(super) struct Careless {
     deposits: Vec<u64>,
     credits: Vec<u64>,
+    bonuses: Vec<u64>,
     #[serde(skip)]
     salt: Salt,
     #[serde(skip)]
@@ -89,21 +100,40 @@ pub(super) struct Careless {
 #[derive(Serialize, Deserialize)]
 pub(super) enum Payment {
     Deposit(u64),
-    Lottery { number: u64, prizes: u64 },
+    Lottery {
+        number: u64,
+        prizes: u64,
+    },
     Numbered(u64),
+    /// Also schedules a `Bonus`.
+    WithBonus(u64),
+    Bonus(u64),
 }
 
-impl App for Careless {
+impl Careless {
+    fn draw(&self, number: u64) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        (&self.salt, number).hash(&mut hasher);
+        hasher.finish()
+    }
+}
+
+impl Service for Careless {
     type Command = Payment;
     type Reply = usize;
+    type Event = ();
 
-    fn apply(&mut self, payment: Payment) -> usize {
+    fn apply(&mut self, payment: Payment, cx: &mut Context<Self>) -> usize {
         let (number, credit) = match payment {
             Payment::Deposit(number) => (number, CREDIT),
-            Payment::Lottery { number, prizes } => {
-                let mut hasher = DefaultHasher::new();
-                (&self.salt, number).hash(&mut hasher);
-                (number, hasher.finish() % prizes)
+            Payment::Lottery { number, prizes } => (number, self.draw(number) % prizes),
+            Payment::WithBonus(number) => {
+                cx.schedule(BONUS_DELAY, Payment::Bonus(self.draw(number)));
+                (number, CREDIT)
+            }
+            Payment::Bonus(bonus) => {
+                self.bonuses.push(bonus);
+                return 0;
             }
             Payment::Numbered(number) => {
                 self.serial += 1;
@@ -122,6 +152,7 @@ impl Books for Careless {
         match MISTAKE.get().filter(|_| number.is_multiple_of(6)) {
             Some(Mistake::HashOrder(prizes)) => Payment::Lottery { number, prizes },
             Some(Mistake::SkippedField) => Payment::Numbered(number),
+            Some(Mistake::TimerCommand) => Payment::WithBonus(number),
             None => Payment::Deposit(number),
         }
     }
