@@ -89,8 +89,8 @@ fn rollbacks_and_divergence_reach_their_rare_paths() {
         ("rollback", 26, "deploys by the manual"),
         ("rollback", 27, "rollbacks that needed a step"),
         ("divergence", 1, "commands that panicked"),
-        ("divergence", 39, "reads refused in a dispute"),
-        ("divergence", 5, "replays accepted"),
+        ("divergence", 13, "reads refused in a dispute"),
+        ("divergence", 17, "replays accepted"),
     ] {
         let options = Options { workload: Some(workload.to_owned()), ..Options::new(0) };
         let summary = Stack::Real.run_seeds(seed..seed + 1, &options, 1, || true, |_| {});

@@ -48,7 +48,8 @@ const OPERATOR_INTERVAL: u64 = 4_000_000;
 /// How long the operator waits for a start that is to keep its state, in µs.
 const ACCEPT_PATIENCE: u64 = 15_000_000;
 
-const BONUS_DELAY: Duration = Duration::from_secs(2);
+/// A timer must fire before the next snapshot for a replay to differ.
+const BONUS_DELAY: Duration = Duration::from_millis(100);
 
 /// What a sixth of the deposits depend on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -22,7 +22,7 @@ use super::{
     till::{self, CREDIT, Defect},
 };
 use crate::{
-    real::env::{Flag, Run, lock, sleep},
+    real::env::{Exit, Flag, Run, lock, sleep},
     rng::Purpose,
 };
 
@@ -170,6 +170,9 @@ async fn roll_out(world: Arc<World>) {
         // A release that can prevail is rolled back with more care.
         let is_undone = !bad.can_prevail(&world.plan) && rng.chance(if bad.is_first { 0.3 } else { 0.15 });
         let slot = rng.pick(&bad.slots);
+        if world.hosts.len() == 1 && bad.defect == Defect::ChangedApply && rng.chance(0.7) {
+            kill_after_a_reply(&world).await;
+        }
         rollout::install(&world, slot, if is_undone { Release::First } else { Release::Second }, &mut rng);
 
         let running = lock(&world.hosts[slot].state).running.clone();
@@ -180,6 +183,17 @@ async fn roll_out(world: Arc<World>) {
             running.process.ended.unless(till::in_node(&running).corrupt(world.run.now())).await;
         }
     }
+}
+
+/// Leaves a sole node with a result that it has shown, and not confirmed.
+async fn kill_after_a_reply(world: &World) {
+    let Some(running) = world.running().pop() else { return };
+
+    // Without this snapshot, an earlier confirmation in the log would show the change too.
+    running.process.ended.unless(till::in_node(&running).snapshot()).await;
+    running.process.ended.unless(bank::deposit(world, &running)).await;
+    running.process.ended.unless(credits::read(world, &running)).await;
+    running.process.end(Exit::Killed);
 }
 
 /// Gives all hosts the other release, again and again. A fix is deployed only once.

@@ -219,6 +219,8 @@ pub(super) trait TillNode: Sync {
     fn credits(&self) -> Call<'_, Option<Vec<u64>>>;
     /// Returns whether the node would write a backup of its current state.
     fn is_confirmed(&self) -> Call<'_, bool>;
+    /// Tries to take a snapshot.
+    fn snapshot(&self) -> Call<'_, ()>;
     /// Overwrites one credit with `value`.
     fn corrupt(&self, value: u64) -> Call<'_, ()>;
     fn keep_state_for_rollback(&self) -> Call<'_, Result<(), Error>>;
@@ -241,6 +243,12 @@ impl<S: Books> TillNode for Node<S> {
         Box::pin(async {
             let Ok((frozen_at, _)) = self.raft().freeze().await else { return false };
             self.raft().approve_backup(frozen_at.last.index).await.is_ok()
+        })
+    }
+
+    fn snapshot(&self) -> Call<'_, ()> {
+        Box::pin(async {
+            let _may_be_refused = self.raft().snapshot().await;
         })
     }
 
