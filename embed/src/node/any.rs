@@ -236,7 +236,15 @@ impl AnyNode {
         Box::pin(async move {
             // A follower knows the panic's text only once it has run the step itself.
             let _behind = timeout_at(deadline, self.shared.raft.read_stale(|_| ())).await;
-            Error::Panicked { index: Index(step.index), why: self.shared.monitor.failures.explain(step) }
+            let why = self.shared.monitor.failures.explain(step);
+
+            // A voter under repair may have the fix. If it returns while a step is being failed without it, it needs another
+            // repair, so a caller that repeats the command at once must leave it a pause.
+            let NodeShared { monitor, policy, .. } = &*self.shared;
+            let has_returned = monitor.until(|it| it.count.verdicts.aside().next().is_none().then_some(()));
+            let _still_aside = timeout_at(deadline.min(Instant::now() + policy.tick), has_returned).await;
+
+            Error::Panicked { index: Index(step.index), why }
         })
     }
 
