@@ -8,7 +8,7 @@ use quorate::{
     tables::{AnyTable, Table, TableApp, Tx},
     testing::Cluster,
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{Journal, ROWS, append, cluster, count, eager, open, until_compacted};
 use crate::support::{Counter, Site, copy_dir, has_problem, until, within};
@@ -113,12 +113,16 @@ async fn two_nodes_that_cannot_apply_a_command_recover_from_the_third() {
 
     // No majority can confirm the state after this command, unless the damaged nodes stand aside.
     (0..2).for_each(|position| damage_rows(&cluster.dir(position)));
+    let began = Instant::now();
     assert_eq!(append(cluster.node(2), 1).await, 51);
 
     for node in (0..2).map(|position| cluster.node(position)) {
         until(async || node.raft().snapshot_counts().received > 0 && node.is_ready().await).await;
         assert_eq!(node.read(count).await.unwrap(), 51);
     }
+
+    // After ten election timeouts, the third node would send its state without a confirmation.
+    assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
