@@ -3,6 +3,7 @@
 use std::{
     io::{BufRead, BufReader, Write},
     net::{Ipv4Addr, SocketAddr, UdpSocket},
+    path::Path,
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
 };
 
@@ -19,7 +20,12 @@ pub(crate) struct Part {
 impl Part {
     /// This very program, with `--part` and what it is to be.
     pub(crate) fn start(part: &impl Serialize) -> Result<Self> {
-        let mut child = Command::new(std::env::current_exe()?)
+        Self::start_from(&std::env::current_exe()?, part)
+    }
+
+    /// Like [`Part::start`], with a copy of this program.
+    pub(crate) fn start_from(program: &Path, part: &impl Serialize) -> Result<Self> {
+        let mut child = Command::new(program)
             .args(["--part", &serde_json::to_string(part)?])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

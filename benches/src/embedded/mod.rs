@@ -1,6 +1,7 @@
 //! A replicated service without gRPC: three processes on loopback, each with a synced store on disk and a
 //! QUIC transport with mutual TLS. The leader proposes from a configurable number of tasks.
 
+mod checks;
 mod context;
 mod keys;
 mod machine;
@@ -52,6 +53,9 @@ struct Args {
     /// Compare `propose_once` with `propose`, in memory and on tables
     #[arg(long, conflicts_with_all = ["json", "overhead", "context", "panics"])]
     keys: bool,
+    /// Measure what a sole voter pays for its second execution, and a cluster while its members run different builds
+    #[arg(long, conflicts_with_all = ["json", "overhead", "context", "panics", "keys"])]
+    checks: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -79,8 +83,18 @@ enum Api {
     Baseline,
     Service,
     Rows,
+    UnhashedRows,
     Tables,
     TablesWithKeys,
+}
+
+/// The processes of a cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Members {
+    One,
+    Three,
+    /// The first has another executable, as during a rolling upgrade.
+    ThreeWithTwoBuilds,
 }
 
 /// What it is to do. Each is answered with a line.
@@ -171,6 +185,9 @@ pub fn main() -> Result<()> {
     if args.keys {
         return keys::run(&args, dir);
     }
+    if args.checks {
+        return checks::run(&args, dir);
+    }
     let report = run(&args, dir)?;
     if args.json {
         println!("{}", serde_json::to_string_pretty(&report)?);
@@ -190,16 +207,21 @@ pub fn main() -> Result<()> {
     Ok(())
 }
 
-/// Starts three processes, and returns them with the position of the leader.
-fn start_cluster(dir: &Path, api: Api) -> Result<(Vec<Part>, usize)> {
+/// Starts the processes, and returns them with the position of the leader.
+fn start_cluster(dir: &Path, api: Api, members: Members) -> Result<(Vec<Part>, usize)> {
     let secret = quorate::Secret::generate()?.expose();
-    let (ca, peers) = (Ca::generate(CLUSTER)?, part::addresses(3)?);
+    let ca = Ca::generate(CLUSTER)?;
+    let peers = part::addresses(if members == Members::One { 1 } else { 3 })?;
     let mut parts = Vec::new();
     for (id, _) in &peers {
         let dir = dir.join(format!("node-{id}"));
         std::fs::create_dir_all(&dir)?;
         ca.issue(NodeId(*id))?.save(&dir)?;
-        parts.push(Part::start(&Place { id: *id, dir, peers: peers.clone(), api, secret: secret.clone() })?);
+
+        let is_upgraded = members == Members::ThreeWithTwoBuilds && parts.is_empty();
+        let program = if is_upgraded { checks::another_build(&dir)? } else { std::env::current_exe()? };
+        let place = Place { id: *id, dir, peers: peers.clone(), api, secret: secret.clone() };
+        parts.push(Part::start_from(&program, &place)?);
     }
     let leads: Vec<bool> = all(&mut parts, Step::Leads)?;
     let leader = leads.iter().position(|leads| *leads).context("nobody leads")?;
@@ -207,7 +229,7 @@ fn start_cluster(dir: &Path, api: Api) -> Result<(Vec<Part>, usize)> {
 }
 
 fn run(args: &Args, dir: &Path) -> Result<Report> {
-    let (mut parts, leader) = start_cluster(dir, Api::Runtime)?;
+    let (mut parts, leader) = start_cluster(dir, Api::Runtime, Members::Three)?;
     let size = args.size;
     let command = What::Command { size };
     let alone = Step::Load { what: command, clients: 1, seconds: ALONE.as_secs_f64(), panics_per_second: 0 };

@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 
 use super::{
     Api, CLUSTER, Load, Place, Step, Used, What,
+    checks::UnhashedRows,
     context::{Baseline, Command, Watchdog},
     keys,
     machine::Count,
@@ -34,6 +35,7 @@ enum Node {
     Baseline(quorate::Node<Baseline>),
     Service(quorate::Node<Watchdog>),
     Rows(quorate::Node<Rows>),
+    UnhashedRows(quorate::Node<UnhashedRows>),
     Tables(quorate::Node<Tables<OnTables>>),
     TablesWithKeys(quorate::Node<Tables<OnTables>>),
 }
@@ -49,7 +51,9 @@ impl Node {
             }
             Self::Baseline(node) => node.propose(Command::Feed(command)).await?,
             Self::Service(node) => node.propose(Command::Feed(command)).await?,
-            Self::Rows(_) | Self::Tables(_) => self.change_rows(panics::Command::Write(command)).await?,
+            Self::Rows(_) | Self::UnhashedRows(_) | Self::Tables(_) => {
+                self.change_rows(panics::Command::Write(command)).await?;
+            }
         }
         Ok(())
     }
@@ -57,6 +61,7 @@ impl Node {
     async fn change_rows(&self, command: panics::Command) -> quorate::Result<()> {
         match self {
             Self::Rows(node) => node.propose(command).await,
+            Self::UnhashedRows(node) => node.propose(command).await,
             Self::Tables(node) => node.propose(command).await.map(drop),
             _ => Err(quorate::Error::Refused("this application has no rows".into())),
         }
@@ -99,6 +104,7 @@ impl Node {
             Self::Baseline(node) => node.raft().status().await?,
             Self::Service(node) => node.raft().status().await?,
             Self::Rows(node) => node.raft().status().await?,
+            Self::UnhashedRows(node) => node.raft().status().await?,
             Self::Tables(node) | Self::TablesWithKeys(node) => node.raft().status().await?,
         })
     }
@@ -110,6 +116,7 @@ impl Node {
             Self::Baseline(node) => node.shutdown().await,
             Self::Service(node) => node.shutdown().await,
             Self::Rows(node) => node.shutdown().await,
+            Self::UnhashedRows(node) => node.shutdown().await,
             Self::Tables(node) | Self::TablesWithKeys(node) => node.shutdown().await,
         }
     }
@@ -129,6 +136,7 @@ async fn serve(place: &Place) -> Result<()> {
         Api::Baseline => Node::Baseline(builder(place)?.start(Baseline::default()).await?),
         Api::Service => Node::Service(builder(place)?.start(Watchdog::default()).await?),
         Api::Rows => Node::Rows(builder(place)?.start(Rows::default()).await?),
+        Api::UnhashedRows => Node::UnhashedRows(builder(place)?.start(UnhashedRows::default()).await?),
         Api::Tables => Node::Tables(builder(place)?.start_tables().await?),
     };
     for line in std::io::stdin().lock().lines() {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use super::{Api, Args, Load, Step, Used, What, all, middle, one, start_cluster};
+use super::{Api, Args, Load, Members, Step, Used, What, all, middle, one, start_cluster};
 use crate::part::Part;
 
 /// The load is split into this many rounds, so that a disturbance affects all clusters alike.
@@ -21,7 +21,11 @@ pub(super) struct Contender {
 
 impl Contender {
     pub(super) fn start(name: &'static str, api: Api, dir: &Path) -> Result<Self> {
-        let (parts, leader) = start_cluster(&dir.join(name), api)?;
+        Self::start_with(name, api, Members::Three, dir)
+    }
+
+    pub(super) fn start_with(name: &'static str, api: Api, members: Members, dir: &Path) -> Result<Self> {
+        let (parts, leader) = start_cluster(&dir.join(name), api, members)?;
         Ok(Self { name, parts, leader, panics_per_second: 0, rates: Vec::new() })
     }
 }
