@@ -68,8 +68,9 @@ use crate::format::hash;
 /// that it finds then. It reports that, keeps the state that clients have seen, and decodes a copy for every command in the
 /// next ten minutes. A state of more than 4 MiB gets no copy, so try your commands on a small one, or in the simulator.
 ///
-/// Events are not compared, nor is the order within a reply or a scheduled command. Two executions can also agree by chance, as when `apply` reads
-/// the system's clock in seconds. The next start then fails, because its replay does not reproduce the state.
+/// Events are not compared, nor is the order within a reply or a scheduled command. Two executions can also agree by
+/// chance, as when `apply` reads the system's clock in seconds. The next start then fails, because its replay does not
+/// reproduce the state.
 ///
 /// # Panics
 ///
@@ -206,8 +207,8 @@ use crate::format::hash;
 /// misread fails with [`Error::Unavailable`](crate::Error::Unavailable). A member that is down or does not answer is passed
 /// over, so it may have to be upgraded before it starts again.
 ///
-/// A release does not start if it replays the log to another state or to other timers,
-/// would lose a value of the state or of a pending timer, or is another application.
+/// A release does not start if it replays the log to another state or to other timers, would lose a value of the state or
+/// of a pending timer, or is another application.
 ///
 /// # Rolling back
 ///
