@@ -366,13 +366,30 @@ mod tests {
         assert!((1..bytes.len()).all(|length| Timing::read(&mut &bytes[..length]).is_err()));
     }
 
-    #[test]
-    fn calendar_timers_without_hashes_and_keys_are_read() {
+    fn with_calendar_timer_and_key(timer_hash: u64) -> Timing {
         let mut timing = Timing::NEW;
         let id = timing.reserve_at(Duration::from_micros(9));
-        timing.set(id, b"a", 0);
+        timing.set(id, b"a", timer_hash);
         timing.keys.add([b'k'; 16], Remembered { command_hash: 1, expiry: 2, reply: b"r"[..].into() });
+        timing
+    }
 
+    #[test]
+    fn the_encoding_of_calendar_timers_and_keys_is_stable() {
+        let timing = with_calendar_timer_and_key(7);
+        let mut bytes = Vec::new();
+        timing.write(&mut bytes).unwrap();
+
+        let expected = b"\xf9\x0a\0\0\0\0\0\0\0\x0a\0\x10\x01\x18\x01\x20\x01\x30\x01\
+            \x09\0\0\0\0\0\0\0\0\0\0\0\0\0\x10\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0a\
+            kkkkkkkkkkkkkkkk\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0r";
+        assert_eq!(bytes, expected);
+        assert_eq!(Timing::read(&mut &bytes[..]).unwrap(), timing);
+    }
+
+    #[test]
+    fn calendar_timers_without_hashes_and_keys_are_read() {
+        let timing = with_calendar_timer_and_key(0);
         let bytes = b"\xf9\x08\0\0\0\0\0\0\0\x0a\0\x10\x01\x18\x01\x20\x01\
             \x09\0\0\0\0\0\0\0\0\0\0\0\0\0\x10\0\x01\0\0\0\0\0\0\0a\
             kkkkkkkkkkkkkkkk\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0r";
