@@ -1,7 +1,7 @@
 //! The application of the `timelines` workload, which issues numbers and mails them, and its clients.
 //!
-//! - `numbers`: No number is issued twice. A restored or recovered cluster issues only numbers above those that were
-//!   issued before the operator's command.
+//! - `numbers`: A restored or recovered cluster issues only numbers above those that were issued before the operator's
+//!   command. No number is issued twice, except by two such clusters that have begun at the same time.
 //! - `paused`: Such a cluster delivers nothing before the operator has asked to resume it.
 
 use std::{
@@ -33,6 +33,9 @@ use crate::{
 
 /// A client's mean pause between two calls, in µs.
 const THINK: u64 = 200_000;
+
+/// The resolution of the simulated clocks, in µs.
+const CLOCK_TICK: u64 = 1_000;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Office {
@@ -76,6 +79,8 @@ pub(super) struct Clerk {
 struct Books {
     /// For each part of a ticket, the numbers that were issued, with when their clients had them, and from which cluster.
     issued: [BTreeMap<u64, (u64, u64)>; 2],
+    /// The first letter of each cluster, which tells its floor.
+    first_letters: BTreeMap<u64, u64>,
     /// The clusters that were formed, or that the operator has asked to resume.
     may_deliver: BTreeSet<u64>,
 }
@@ -162,13 +167,19 @@ impl Clerk {
 impl Books {
     /// Checks a ticket of a `cluster` that has existed since the time `began`.
     fn record(&mut self, ticket: Ticket, cluster: u64, began: u64, now: u64) -> Result<(), String> {
+        // Clusters that cannot reach each other have only their clocks to tell them apart (decision 66).
+        self.first_letters.entry(cluster).or_insert(ticket[1]);
+        let tick_of = |cluster| self.first_letters.get(&cluster).map(|letter| letter / CLOCK_TICK);
+        let is_twin = |other| tick_of(other) == tick_of(cluster) && tick_of(cluster) != Some(0);
+
         for (part, (number, issued)) in ticket.into_iter().zip(&mut self.issued).enumerate() {
             if let Some((higher, _)) = issued.range(number..).find(|(_, (at, _))| *at < began) {
                 return Err(format!("{number}, although {higher} was issued before its cluster began"));
             }
 
             // The commands of one entry share its index.
-            let is_repeated = |(_, issuer): (u64, u64)| part != 0 || issuer != cluster;
+            let is_repeated =
+                |(_, issuer): (u64, u64)| if issuer == cluster { part != 0 } else { !is_twin(issuer) };
             if issued.insert(number, (now, cluster)).is_some_and(is_repeated) {
                 return Err(format!("{number} again"));
             }
