@@ -271,10 +271,10 @@ impl<S: Replicate> Context<S> {
     /// snapshots and backups.
     ///
     /// It **never fires early**: at least `delay` has passed since the current command was proposed, as measured by the
-    /// leaders' monotonic clocks. It is late by the time of a commit or two. Time also does not count if a new leader
-    /// was not running then, as when the whole cluster was down. Such a crash loses up to 10 s more, so a cluster
-    /// that crashes more often than that can postpone a timer indefinitely. For a time of day, use
-    /// [`Context::schedule_at`].
+    /// leaders' monotonic clocks. It is late by the time of a commit or two, and of about ten for each timer ahead of it
+    /// that panics. Time also does not count if a new leader was not running then, as when the whole cluster was down.
+    /// Such a crash loses up to 10 s more, so a cluster that crashes more often than that can postpone a timer
+    /// indefinitely. For a time of day, use [`Context::schedule_at`].
     ///
     /// Timers fire in the order of their due times, before the commands that follow. If more than 1,000 are due at
     /// once, commands run in between. Pending timers are held in memory, and cost one log entry in 10 s while the

@@ -74,6 +74,8 @@ struct Rules {
     propose_timeout: Duration,
     /// The time of a commit or two in a sound cluster, in µs.
     slack: u64,
+    /// How long one timer that fails holds up the next, in µs.
+    slack_per_failure: u64,
 }
 
 /// Holds the model, and everything else that the clients and tasks of a run share.
@@ -161,6 +163,7 @@ impl Referee {
             key_lifetime: Duration::from_secs(if forgets_keys { 3 } else { 86_400 }),
             propose_timeout: Duration::from_secs(rng.pick(&[2, 10, 10])),
             slack: 150_000 + 20 * plan.latency + verdict,
+            slack_per_failure: 150_000 + 20 * plan.latency,
         };
         run.note(|| format!("{rules:?} {menu:?}"));
 

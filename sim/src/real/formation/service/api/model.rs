@@ -227,6 +227,7 @@ impl Model {
         Conditions {
             sound_since: self.sound_since,
             slack: self.rules.slack,
+            slack_per_failure: self.rules.slack_per_failure,
             has_wrong_time: self.rules.has_wrong_time,
         }
     }

@@ -23,6 +23,8 @@ pub(super) struct Timers {
     failed: BTreeMap<u64, Retry>,
     /// The last entry in which a timer has failed.
     failed_in: Option<u64>,
+    /// When timers have failed, in µs.
+    failures: Vec<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -47,6 +49,8 @@ pub(super) struct Conditions {
     pub(super) sound_since: Option<u64>,
     /// The time of a commit or two, in µs.
     pub(super) slack: u64,
+    /// How long one timer that fails holds up the next, in µs.
+    pub(super) slack_per_failure: u64,
     /// Most wall clocks are wrong at some point of the run.
     pub(super) has_wrong_time: bool,
 }
@@ -104,6 +108,7 @@ impl Timers {
             self.failed
                 .insert(number, Retry { not_before: earliest + FIRST_PAUSE, is_first: retry.is_none() });
             self.failed_in = Some(at.index);
+            self.failures.push(at.true_time);
         }
         Ok(earliest)
     }
@@ -115,7 +120,7 @@ impl Timers {
         ensure!(at.index > timer.set.index, "timer", "timer {number} fires in the entry that has set it");
 
         let earliest = timer.check_not_early(number, at, conditions)?;
-        timer.check_not_late(number, at, conditions)?;
+        timer.check_not_late(number, at, conditions, &self.failures)?;
         self.check_order(number, timer, at)?;
         Ok(earliest)
     }
@@ -182,7 +187,7 @@ impl Timer {
         Ok(earliest)
     }
 
-    fn check_not_late(self, number: u64, at: Moment, conditions: Conditions) -> Verdict {
+    fn check_not_late(self, number: u64, at: Moment, conditions: Conditions, failures: &[u64]) -> Verdict {
         let Some(sound_since) = conditions.sound_since else { return Ok(()) };
         let has_same_leader = at.term == self.set.term;
 
@@ -196,7 +201,11 @@ impl Timer {
                 (micros(time.saturating_sub(START)) + self.set.lag().max(at.lag())).max(self.set.true_time)
             }
         };
-        let slack = conditions.slack + if has_same_leader { 0 } else { ELECTION };
+
+        // Timers keep their order, and each one that fails ahead of this one needs a verdict.
+        let failed_ahead = failures.iter().filter(|time| **time >= due).count() as u64;
+        let election = if has_same_leader { 0 } else { ELECTION };
+        let slack = conditions.slack + failed_ahead * conditions.slack_per_failure + election;
         let lateness = at.true_time.saturating_sub(due.max(sound_since));
         ensure!(
             lateness <= slack,
