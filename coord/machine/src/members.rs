@@ -128,7 +128,7 @@ fn convert<To: prost::Message + Default>(from: &impl prost::Message) -> To {
 #[cfg(test)]
 mod tests {
     use quorate_coord_api::pb::command::{
-        Beginning, MemberRecord, MembershipWish, RaftMembers, WishEnded, members_change::Change,
+        BackupRecord, Beginning, MemberRecord, MembershipWish, RaftMembers, WishEnded, members_change::Change,
     };
 
     use super::*;
@@ -159,6 +159,7 @@ mod tests {
             Change::Wish(wish),
             Change::Refused(ended),
             Change::Resume(true),
+            Change::Backups(BackupRecord { version: 1, inventory: "i".into() }),
         ]) {
             let beginning = Some(Beginning { requested_at: 4, now: 5 });
             let change = MembersChange { cluster: 1, term: 2, change: Some(change), protocol: 3, beginning };

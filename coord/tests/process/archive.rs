@@ -10,7 +10,10 @@ use std::{
 
 use quorate_coord::{
     client::Client,
-    pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest},
+    pb::etcdserverpb::{
+        DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+        lease_client::LeaseClient, request_op::Request,
+    },
 };
 use serde_json::Value;
 use tempfile::TempDir;
@@ -140,6 +143,45 @@ async fn a_delete_is_found_in_the_log_and_undone() {
     assert_exit(&archive.restore(&third.nodes[0], &[]), 1, "--from-cluster");
     let cluster = by_time["backup"]["cluster"].as_str().unwrap();
     assert_eq!(json(archive.restore(&third.nodes[0], &["--from-cluster", cluster]))["backup"]["revision"], 5);
+}
+
+#[tokio::test]
+async fn the_name_of_a_lost_key_leads_to_the_entry_that_has_deleted_it() {
+    let archive = Archive::new();
+    let mut cluster = archive.cluster(1, &["--archive-interval=100ms"]).await;
+    let node = &mut cluster.nodes[0];
+    archive.until_current(node).await;
+
+    LeaseClient::new(node.channel()).lease_grant(LeaseGrantRequest { id: 0xabc, ttl: 2 }).await.unwrap();
+    node.kv().put(PutRequest { lease: 0xabc, ..PutRequest::new("leased", "") }).await.unwrap();
+    for key in ["in-range", "9"] {
+        node.kv().put(PutRequest::new(key, "")).await.unwrap();
+    }
+    let delete = |key: String, range_end: &'static str| DeleteRangeRequest {
+        key: key.into(),
+        range_end: range_end.into(),
+        prev_kv: false,
+    };
+    let deletes = (0..10)
+        .map(|key| RequestOp { request: Some(Request::RequestDeleteRange(delete(key.to_string(), ""))) });
+    node.kv().txn(TxnRequest { success: deletes.collect(), ..TxnRequest::default() }).await.unwrap();
+    node.kv().delete_range(delete("i".into(), "j")).await.unwrap();
+    until("the lease has expired", LIMIT, async || keys(node).await.is_empty()).await;
+    node.stop("TERM");
+
+    let log = ok(archive.run("archive log"));
+    assert!(log.contains("del 8, del 9]") && log.contains("put leased with lease 0000000000000abc"), "{log}");
+
+    for (key, cause) in
+        [("leased", "its lease expires"), ("in-range", "del from i before j"), ("9", "txn [del 0")]
+    {
+        let log = ok(archive.run(&format!("archive log --key {key}")));
+        let [written, deleted] = Vec::from_iter(log.lines())[..] else { panic!("{log}") };
+        assert!(
+            written.contains("is written: put") && deleted.contains(&format!("is deleted: {cause}")),
+            "{log}"
+        );
+    }
 }
 
 #[tokio::test]

@@ -24,6 +24,7 @@ pub(crate) fn name(node: u64, time: SystemTime) -> String {
 pub(crate) fn names(dir: &Path) -> Vec<String> {
     let files = fs::read_dir(dir).unwrap();
     let mut names: Vec<_> = files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
+    names.retain(|name| !name.starts_with('.'));
     names.sort();
     names
 }
@@ -71,7 +72,6 @@ async fn the_age_counts_from_the_start_if_no_backup_can_be_taken() {
     node.start_with(&[&format!("--metrics=127.0.0.1:{port}"), "--backup-dir", dir.to_str().unwrap()]);
     node.logged(&["serving metrics"]).await;
     until("the age grows", LIMIT, async || scrape(port).remove(AGE).is_some_and(|age| age >= 1.0)).await;
-    node.logged(&["the backup directory is usable"]).await;
     assert!(names(&dir).is_empty());
 }
 
@@ -93,7 +93,7 @@ async fn backups_resume_when_their_directory_returns() {
     node.logged(&["wrote a scheduled backup"]).await;
 
     fs::rename(&dir, &moved).unwrap();
-    node.logged(&["scheduled backup failed", "No such file"]).await;
+    node.logged(&["scheduled backup failed", "Mount its volume"]).await;
     assert!(!dir.exists() && node.status().await.is_some());
 
     let old = names(&moved);

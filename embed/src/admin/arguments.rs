@@ -94,6 +94,8 @@ pub(super) enum Change {
     Snapshot { member: String },
     /// After a restore or a recovery: run deliveries and leader tasks, or grant leases at once
     Resume,
+    /// Forget what the archive and the backup directories have held, so that empty ones are used. Deletes nothing
+    ResetBackups,
     /// For an application: switch to the version of the newest release; earlier releases cannot start afterwards
     SwitchVersion,
     /// For an application: end a dispute, and replace every other state with this member's, even a majority's

@@ -111,6 +111,12 @@ pub(super) async fn make(client: &Client, change: &Change) -> Result<Output, Fai
             };
             Output::done(text, json!({ "resumed": was_paused }))
         }
+        Change::ResetBackups => {
+            ask(leader()?, Action::ResetBackups(()), SHORT).await?;
+            let text = "the cluster has forgotten its backups. A node now writes to any archive or backup directory in its \
+                settings, even an empty mount point";
+            Output::done(text, json!({ "reset": true }))
+        }
         Change::SwitchVersion => {
             let version = switch_version(client, &overview, leader()?).await?;
             Output::done(&format!("the cluster is at version {version}"), json!({ "version": version }))

@@ -2,7 +2,7 @@
 
 use std::{
     fmt::Write as _,
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use bytesize::ByteSize;
@@ -14,7 +14,7 @@ use super::{
     overview::{Member, Overview, ReadyVoters},
 };
 use crate::{
-    env::admin::{Report, ReportedProblem},
+    env::admin::{Report, ReportedProblem, ReportedRange, Restorable},
     settings::escape::escape,
 };
 
@@ -34,6 +34,9 @@ pub(super) fn status(overview: &Overview) -> Output {
     let is_good = !has_strangers && !has_cut && overview.members.iter().all(is_sound);
 
     let mut text = format!("{}\n", summary(overview));
+    if let Some(archive) = overview.leader().and_then(|leader| leader.details()?.archive.as_ref()) {
+        text = format!("{text}{}\n", archive_summary(archive));
+    }
     if !overview.members.is_empty() {
         let rows = overview.members.iter().map(|member| row(overview, member));
         text = format!("{text}\n{}", table(&rows.collect::<Vec<_>>()));
@@ -69,6 +72,19 @@ fn summary(overview: &Overview) -> String {
     format!("Cluster {}. {leader}. {quorum}.", ClusterId(overview.cluster))
 }
 
+fn archive_summary(archive: &Restorable) -> String {
+    let describe = |range: &ReportedRange| {
+        let (first, last) = (exact_time(range.first_time), exact_time(range.last_time));
+        format!("from {first} (index {}) to {last} (index {})", range.first_index, range.last_index)
+    };
+
+    let ranges: Vec<String> = archive.ranges.iter().map(describe).collect();
+    if ranges.is_empty() {
+        return "No restore from the archive is known to work.".into();
+    }
+    format!("The archive restores {}.", ranges.join(", and "))
+}
+
 fn seat(overview: &Overview, id: u64) -> Option<&'static str> {
     let seats = overview.seats.as_ref()?;
     let is_voter = seats.voters.contains(&id) || seats.outgoing.contains(&id);
@@ -83,9 +99,16 @@ fn seat(overview: &Overview, id: u64) -> Option<&'static str> {
 }
 
 fn time(seconds: u64) -> String {
+    humantime::format_rfc3339_seconds(after_epoch(Duration::from_secs(seconds))).to_string()
+}
+
+fn exact_time(micros: u64) -> String {
+    humantime::format_rfc3339_micros(after_epoch(Duration::from_micros(micros))).to_string()
+}
+
+fn after_epoch(time: Duration) -> SystemTime {
     // The last second of the year 9999, after which formatting fails.
-    let time = UNIX_EPOCH + Duration::from_secs(seconds.min(253_402_300_799));
-    humantime::format_rfc3339_seconds(time).to_string()
+    UNIX_EPOCH + time.min(Duration::from_secs(253_402_300_799))
 }
 
 fn row(overview: &Overview, member: &Member) -> [String; COLUMNS.len()] {
@@ -230,5 +253,16 @@ fn add_answer(fields: &mut Value, answer: &Result<Report, String>) {
     fields["log_entries"] = json!(details.map(|it| it.log_entries));
     fields["free_bytes"] = json!(details.and_then(|it| it.free_bytes));
     fields["last_backup"] = json!(details.and_then(|it| it.last_backup).map(time));
+    let archive = details.and_then(|it| it.archive.as_ref());
+    fields["restorable"] = json!(archive.map(|it| Vec::from_iter(it.ranges.iter().map(range_json))));
     fields["problems"] = report.iter().flat_map(|it| &it.problems).map(problem).collect();
+}
+
+fn range_json(range: &ReportedRange) -> Value {
+    json!({
+        "first_index": range.first_index,
+        "first_time": exact_time(range.first_time),
+        "last_index": range.last_index,
+        "last_time": exact_time(range.last_time),
+    })
 }

@@ -1,11 +1,13 @@
 //! [`Bucket`]: the place where an archive's objects are stored.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use bytes::Bytes;
 use quorate_runtime_tokio::BoxFuture;
 
-/// Stores objects under names such as `a/b/c`. Each call must time out by itself. Not a stable interface.
+/// Stores objects under names such as `a/b/c`. Not a stable interface.
+///
+/// Each call must fail by itself once it makes no progress, and not before.
 pub trait Bucket: Send + Sync + 'static {
     /// Returns its location, for messages.
     fn location(&self) -> String;
@@ -15,19 +17,30 @@ pub trait Bucket: Send + Sync + 'static {
         None
     }
 
-    /// Creates it, if that is possible and necessary.
-    fn prepare(&self) -> BoxFuture<Result<(), String>> {
+    /// Returns a handle for another runtime, unless this one will do. It must not depend on the runtime of this one, whose
+    /// only thread may be waiting for it.
+    fn detached(&self) -> Option<Arc<dyn Bucket>> {
+        None
+    }
+
+    /// Creates a top-level `folder`, or with an empty name only the root, if that is possible and necessary.
+    fn prepare(&self, _folder: &str) -> BoxFuture<Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
 
-    /// Stores a whole object, or nothing. After an error it may still appear.
-    fn put(&self, name: &str, contents: Bytes) -> BoxFuture<Result<(), String>>;
+    /// Stores a whole object in a prepared folder, or nothing. After an error it may still appear.
+    ///
+    /// Data may be moving unseen in buffers, so the time that a silence may last doubles with each of `doublings`.
+    fn put(&self, name: &str, contents: Bytes, doublings: u32) -> BoxFuture<Result<(), String>>;
 
     /// Returns an object, or `None` if it does not exist.
     fn get(&self, name: &str) -> BoxFuture<Result<Option<Bytes>, String>>;
 
-    /// Returns all objects below `folder`, in any order. With `after`, only those whose names sort after it.
-    fn list(&self, folder: &str, after: Option<&str>) -> BoxFuture<Result<Vec<Listed>, String>>;
+    /// Returns the names of the top-level folders.
+    fn folders(&self) -> BoxFuture<Result<Vec<String>, String>>;
+
+    /// Returns the objects below `folder` whose names sort after `after`, in any order.
+    fn list(&self, folder: &str, after: &str, extent: Extent) -> BoxFuture<Result<Vec<Listed>, String>>;
 
     /// Deletes these objects, if they exist.
     fn delete(&self, names: Vec<String>) -> BoxFuture<Result<(), String>>;
@@ -36,6 +49,15 @@ pub trait Bucket: Send + Sync + 'static {
     fn is_simulated(&self) -> bool {
         false
     }
+}
+
+/// How much of a folder is listed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Extent {
+    /// The first objects by name, about as many as one request returns. It is empty only if there are none.
+    Page,
+    /// All of them.
+    All,
 }
 
 /// An object in a listing.

@@ -10,8 +10,10 @@ use super::{
     objects::Found,
 };
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Catalog {
+    /// The segments that end before this index have not been listed.
+    pub(super) listed_from: u64,
     /// The number of parts that each manifest states.
     pub(super) manifests: BTreeMap<BackupId, u64>,
     /// The sizes of the parts that exist.
@@ -42,12 +44,19 @@ impl Chain {
 }
 
 impl Catalog {
-    pub(super) fn add(&mut self, Found { name, bytes, .. }: Found) {
+    pub(super) fn add(&mut self, Found { name, bytes }: Found) {
         match name {
             Name::Segment(segment) => self.segments.insert(segment, bytes),
             Name::Part(id, number) => self.parts.insert((id, number), bytes),
             Name::Manifest(id, parts) => self.manifests.insert(id, parts),
         };
+    }
+
+    /// Returns it without the segments that are truncated.
+    pub(super) fn intact(&self) -> Self {
+        let mut intact = self.clone();
+        intact.segments.retain(|name, bytes| !name.is_truncated(*bytes));
+        intact
     }
 
     /// Returns the first part that the full backup `id` lacks.
@@ -116,7 +125,7 @@ impl Catalog {
     /// Returns the longest chains, oldest first. There is a gap between any two.
     pub(super) fn chains(&self) -> Vec<Chain> {
         let mut chains: Vec<Chain> = Vec::new();
-        for backup in self.backups() {
+        for backup in self.backups().filter(|id| id.index >= self.listed_from) {
             let is_covered = chains.last().is_some_and(|chain| chain.contains(backup.index));
             if !is_covered {
                 chains.push(Chain { backup, segments: self.segments_after(backup.index) });
@@ -150,21 +159,23 @@ impl Extend<Found> for Catalog {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    fn catalog(backups: &[(u64, bool)], segments: &[(u64, u64)]) -> Catalog {
+    pub(in crate::archive) fn catalog(backups: &[(u64, bool)], segments: &[(u64, u64)]) -> Catalog {
         let mut names = Vec::new();
         for &(index, is_complete) in backups {
             let id = BackupId { index, time: 0, node: 1, key: 0 };
             names.extend([Name::Manifest(id, if is_complete { 1 } else { 2 }), Name::Part(id, 0)]);
         }
         names.extend(
-            segments.iter().map(|&(first, last)| Name::Segment(SegmentName { first, last, time: 0, key: 0 })),
+            segments.iter().map(|&(first, last)| {
+                Name::Segment(SegmentName { first, last, time: 0, key: 0, bytes: None })
+            }),
         );
 
         let mut catalog = Catalog::default();
-        catalog.extend(names.into_iter().map(|name| Found { cluster: 1, name, bytes: 1 }));
+        catalog.extend(names.into_iter().map(|name| Found { name, bytes: 1 }));
         catalog
     }
 

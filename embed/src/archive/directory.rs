@@ -1,8 +1,8 @@
 //! [`Directory`]: a [`Bucket`] in the file system, which may be a network mount.
 
 use std::{
-    fs::{self, DirBuilder},
-    io::{self, ErrorKind},
+    fs::{self, DirBuilder, File},
+    io::{self, ErrorKind, Read as _},
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     pin::pin,
@@ -17,7 +17,7 @@ use bytes::Bytes;
 use quorate_runtime_tokio::BoxFuture;
 use tokio::{sync::Semaphore, time::timeout};
 
-use super::{Bucket, Listed};
+use super::{Bucket, Extent, Listed};
 use crate::{
     env::{
         backup_file::blocking,
@@ -36,6 +36,12 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// A call on a hung mount cannot be cancelled, so this bounds the threads and the memory that such calls hold.
 const CONCURRENT_CALLS: usize = 4;
 
+/// A file is read and written in pieces of this size, each of which shows progress.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// The number of objects in a [page](Extent::Page), as in S3.
+const PAGE_OBJECTS: usize = 1000;
+
 pub(super) struct Directory {
     root: PathBuf,
     calls: Arc<Semaphore>,
@@ -44,20 +50,17 @@ pub(super) struct Directory {
 impl Directory {
     pub(super) fn new(path: &Path) -> Result<Self, String> {
         let root = std::path::absolute(path).map_err(|error| error.to_string())?;
-        Ok(Self { root, calls: Arc::new(Semaphore::new(CONCURRENT_CALLS)) })
+        Ok(Self::at(root))
     }
 
-    /// Runs `job` with the root, on a thread of its own.
+    fn at(root: PathBuf) -> Self {
+        Self { root, calls: Arc::new(Semaphore::new(CONCURRENT_CALLS)) }
+    }
+
+    /// Runs `job` with the root, on a thread of its own. It must set the flag at least once in each `limit`.
     fn call<T: Send + 'static>(
         &self,
-        job: impl FnOnce(&Path) -> Result<T> + Send + 'static,
-    ) -> BoxFuture<Result<T, String>> {
-        self.long_call(|root, _| job(root))
-    }
-
-    /// Like [`Directory::call`], for a job that sets a flag whenever it has made progress.
-    fn long_call<T: Send + 'static>(
-        &self,
+        limit: Duration,
         job: impl FnOnce(&Path, &AtomicBool) -> Result<T> + Send + 'static,
     ) -> BoxFuture<Result<T, String>> {
         let root = self.root.clone();
@@ -77,7 +80,7 @@ impl Directory {
         Box::pin(async move {
             let mut call = pin!(call);
             loop {
-                if let Ok(result) = timeout(TIMEOUT, &mut call).await {
+                if let Ok(result) = timeout(limit, &mut call).await {
                     return result.map_err(|error| error.to_string());
                 }
 
@@ -99,14 +102,24 @@ impl Bucket for Directory {
         Some(&self.root)
     }
 
-    fn prepare(&self) -> BoxFuture<Result<(), String>> {
-        self.call(create)
+    fn detached(&self) -> Option<Arc<dyn Bucket>> {
+        Some(Arc::new(Self::at(self.root.clone())))
     }
 
-    fn put(&self, name: &str, contents: Bytes) -> BoxFuture<Result<(), String>> {
+    fn prepare(&self, folder: &str) -> BoxFuture<Result<(), String>> {
+        let folder = folder.to_owned();
+        self.call(TIMEOUT, move |root, _| {
+            create(root)?;
+            create(&root.join(folder))
+        })
+    }
+
+    fn put(&self, name: &str, contents: Bytes, doublings: u32) -> BoxFuture<Result<(), String>> {
         let name = name.to_owned();
-        self.call(move |root| {
-            check_root(root)?;
+
+        // A mount may send the whole file only when it is synced.
+        self.call(TIMEOUT * (1 << doublings), move |root, has_progressed| {
+            check_prepared(root, &name)?;
 
             // The disk may be a node's own, whose cluster refuses writes once only one reserve is left.
             let is_nearly_full =
@@ -120,42 +133,52 @@ impl Bucket for Directory {
             create(file.parent().unwrap_or(root))?;
 
             let partial = Partial::create(&root.join(INCOMING).join("object"))?;
-            partial.write(&contents)?;
+            for piece in contents.chunks(PIECE_BYTES) {
+                partial.write(piece)?;
+                has_progressed.store(true, Relaxed);
+            }
             partial.finish()?.publish(&file)
         })
     }
 
     fn get(&self, name: &str) -> BoxFuture<Result<Option<Bytes>, String>> {
         let name = name.to_owned();
-        self.call(move |root| match fs::read(root.join(&name)) {
+        self.call(TIMEOUT, move |root, has_progressed| match read(&root.join(&name), has_progressed) {
             Ok(contents) => Ok(Some(contents.into())),
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                check_root(root)?;
+                check_prepared(root, &name)?;
                 Ok(None)
             }
             Err(error) => Err(failed("can't read", &root.join(name), error)),
         })
     }
 
-    fn list(&self, folder: &str, after: Option<&str>) -> BoxFuture<Result<Vec<Listed>, String>> {
-        let folder = folder.to_owned();
-        let after = after.unwrap_or_default().to_owned();
+    fn folders(&self) -> BoxFuture<Result<Vec<String>, String>> {
+        self.call(TIMEOUT, |root, has_progressed| {
+            check_root(root)?;
+            let entries =
+                entries_of(root, has_progressed).map_err(|error| failed("can't list", root, error))?;
+            Ok(entries.into_iter().map(|(name, _)| name).collect())
+        })
+    }
 
-        self.long_call(move |root, has_progressed| {
+    fn list(&self, folder: &str, after: &str, extent: Extent) -> BoxFuture<Result<Vec<Listed>, String>> {
+        let folder = folder.to_owned();
+        let after = after.to_owned();
+        let limit = if extent == Extent::Page { PAGE_OBJECTS } else { usize::MAX };
+
+        self.call(TIMEOUT, move |root, has_progressed| {
             check_root(root)?;
 
-            let mut found = Vec::new();
-            let listed = list(root, &folder, &after, &mut |object| {
-                has_progressed.store(true, Relaxed);
-                found.push(object);
-            });
-            listed.map_err(|error| failed("can't list", &root.join(folder), error))?;
-            Ok(found)
+            let mut listing = Listing { root, after: &after, limit, has_progressed, found: Vec::new() };
+            listing.add(&folder).map_err(|error| failed("can't list", &root.join(folder), error))?;
+            Ok(listing.found)
         })
     }
 
     fn delete(&self, names: Vec<String>) -> BoxFuture<Result<(), String>> {
-        self.long_call(move |root, has_progressed| {
+        self.call(TIMEOUT, move |root, has_progressed| {
+            names.first().map_or(Ok(()), |name| check_prepared(root, name))?;
             for file in names.iter().map(|name| root.join(name)) {
                 has_progressed.store(true, Relaxed);
                 unless_absent(fs::remove_file(&file))
@@ -192,39 +215,81 @@ fn check_root(root: &Path) -> Result<()> {
     }
 }
 
-fn list(root: &Path, folder: &str, after: &str, found: &mut dyn FnMut(Listed)) -> io::Result<()> {
-    // Another node may be deleting old objects.
-    let Some(entries) = unless_absent(fs::read_dir(root.join(folder)))? else { return Ok(()) };
-
-    // As in a bucket, `full` is listed first. So whatever its manifests need is complete when the rest is listed.
-    let mut entries = entries.collect::<io::Result<Vec<_>>>()?;
-    entries.sort_by_cached_key(fs::DirEntry::file_name);
-
-    for entry in entries {
-        let Some(name) = Path::new(folder).join(entry.file_name()).to_str().map(str::to_owned) else {
-            continue;
-        };
-
-        if entry.file_type()?.is_dir() {
-            // The root of a volume has folders that only its owner may read.
-            let is_cluster = name.len() == 16 && name.bytes().all(|digit| digit.is_ascii_hexdigit());
-            let is_below_root = !folder.is_empty();
-            if is_cluster || is_below_root {
-                list(root, &name, after, found)?;
-            }
-        } else if name.as_str() > after
-            && let Some(metadata) = unless_absent(entry.metadata())?
-        {
-            found(Listed { name, bytes: metadata.len() });
+/// The directory may be a mount point, which remains when its volume goes. What is written there is lost with the node.
+fn check_prepared(root: &Path, name: &str) -> Result<()> {
+    check_root(root)?;
+    let folder = name.split('/').next().unwrap_or_default();
+    match fs::metadata(root.join(folder)) {
+        Ok(_) => Ok(()),
+        Err(error) => {
+            Err(Error::Backup(format!("its folder {folder}: {error}; check that its volume is mounted")))
         }
     }
+}
 
-    Ok(())
+fn read(path: &Path, has_progressed: &AtomicBool) -> io::Result<Vec<u8>> {
+    let file = File::open(path)?;
+    let mut contents = Vec::new();
+    while (&file).take(PIECE_BYTES as u64).read_to_end(&mut contents)? > 0 {
+        has_progressed.store(true, Relaxed);
+    }
+    Ok(contents)
+}
+
+/// Returns the entries with their names, in order.
+fn entries_of(dir: &Path, has_progressed: &AtomicBool) -> io::Result<Vec<(String, fs::DirEntry)>> {
+    let mut entries = Vec::new();
+
+    // Another node may be deleting old objects.
+    for entry in unless_absent(fs::read_dir(dir))?.into_iter().flatten() {
+        let entry = entry?;
+        entries.extend(entry.file_name().into_string().ok().map(|name| (name, entry)));
+        has_progressed.store(true, Relaxed);
+    }
+
+    entries.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+    Ok(entries)
+}
+
+struct Listing<'a> {
+    root: &'a Path,
+    after: &'a str,
+    limit: usize,
+    has_progressed: &'a AtomicBool,
+    found: Vec<Listed>,
+}
+
+impl Listing<'_> {
+    fn add(&mut self, folder: &str) -> io::Result<()> {
+        for (name, entry) in entries_of(&self.root.join(folder), self.has_progressed)? {
+            if self.found.len() >= self.limit {
+                break;
+            }
+
+            // A file server may add folders of its own, which only it may read.
+            let is_own = name.starts_with(|first: char| first.is_ascii_digit());
+            if !is_own {
+                continue;
+            }
+
+            let name = format!("{folder}/{name}");
+            if entry.file_type()?.is_dir() {
+                self.add(&name)?;
+            } else if name.as_str() > self.after
+                && let Some(metadata) = unless_absent(fs::metadata(entry.path()))?
+            {
+                self.found.push(Listed { name, bytes: metadata.len() });
+                self.has_progressed.store(true, Relaxed);
+            }
+        }
+
+        Ok(())
+    }
 }
 
 fn unless_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
         result => result.map(Some),
     }
 }

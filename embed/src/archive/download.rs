@@ -14,9 +14,9 @@ use tokio::{
 };
 
 use super::{
-    Segment,
-    names::{Name, SegmentName},
-    objects::{Objects, ReadError},
+    Extent, Segment,
+    names::{Kind, Name, SegmentName},
+    objects::{Found, Objects, ReadError},
 };
 use crate::error::{Error, Result};
 
@@ -36,7 +36,15 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) fn fetch(&self, name: Name) -> Task<Result<Bytes>> {
+    /// Lists all objects of one kind from `index` on.
+    pub(super) fn list(&self, kind: Kind, index: u64) -> Result<Vec<Found>> {
+        let (objects, cluster) = (self.objects.clone(), self.cluster);
+        let listing =
+            self.threads.spawn(async move { objects.list(cluster, kind, index, Extent::All).await });
+        listing.wait()?.map_err(Error::Backup)
+    }
+
+    pub(super) fn fetch(&self, name: Name) -> Task<Result<Bytes, ReadError>> {
         let objects = self.objects.clone();
         let cluster = self.cluster;
 
@@ -48,7 +56,7 @@ impl Client {
 
                 match pauses.next() {
                     Some(pause) if is_transient => sleep(pause).await,
-                    _ => return result.map_err(|error| Error::Backup(error.to_string())),
+                    _ => return result,
                 }
             }
         })
@@ -59,9 +67,14 @@ impl Client {
         Download { client: self.clone(), waiting: objects.collect(), running: VecDeque::new() }
     }
 
-    pub(super) fn decode_segment(&self, name: SegmentName, contents: Bytes, bytes: u64) -> Result<Segment> {
-        let damaged = |why: String| self.objects.damaged(self.cluster, Name::Segment(name), &why).to_string();
-        Segment::decode(name, contents, bytes).map_err(|why| Error::Backup(damaged(why)))
+    pub(super) fn decode_segment(
+        &self,
+        name: SegmentName,
+        contents: Bytes,
+        bytes: u64,
+    ) -> Result<Segment, ReadError> {
+        Segment::decode(name, contents, bytes)
+            .map_err(|why| self.objects.damaged(self.cluster, Name::Segment(name), &why))
     }
 
     pub(super) fn forked(&self, name: Name) -> Error {
@@ -84,21 +97,20 @@ pub(super) struct Download {
 struct Fetch {
     name: Name,
     bytes: u64,
-    task: Task<Result<Bytes>>,
+    task: Task<Result<Bytes, ReadError>>,
 }
 
 impl Download {
     /// Returns the next object's name, size and contents.
-    pub(super) fn next(&mut self) -> Result<Option<(Name, u64, Bytes)>> {
+    pub(super) fn next(&mut self) -> Option<(Name, u64, Result<Bytes, ReadError>)> {
         while self.may_prefetch() {
             let Some((name, bytes)) = self.waiting.pop_front() else { break };
             let task = self.client.fetch(name);
             self.running.push_back(Fetch { name, bytes, task });
         }
 
-        let Some(Fetch { name, bytes, task }) = self.running.pop_front() else { return Ok(None) };
-        let contents = task.wait()??;
-        Ok(Some((name, bytes, contents)))
+        let Fetch { name, bytes, task } = self.running.pop_front()?;
+        Some((name, bytes, task.wait().flatten()))
     }
 
     fn may_prefetch(&self) -> bool {
@@ -147,7 +159,13 @@ impl Drop for Threads {
 }
 
 impl<T> Task<T> {
-    pub(super) fn wait(self) -> Result<T> {
-        self.0.recv().map_err(|_| Error::Backup("reading the archive has panicked".into()))
+    pub(super) fn wait(self) -> Result<T, ReadError> {
+        self.0.recv().map_err(|_| ReadError::Unavailable("reading the archive has panicked".into()))
+    }
+}
+
+impl From<ReadError> for Error {
+    fn from(error: ReadError) -> Self {
+        Self::Backup(error.to_string())
     }
 }

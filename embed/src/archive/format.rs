@@ -203,7 +203,7 @@ mod tests {
             \x01\x01\0\0\0a\x01\x01\0\0\0b\x01\x01\0\0\0c";
         assert_eq!(encoded, expected[..]);
 
-        let name = SegmentName { first: 5, last: 7, time: 11, key: 0 };
+        let name = SegmentName { first: 5, last: 7, time: 11, key: 0, bytes: None };
         let decoded = Segment::decode(name, encoded.clone(), 0).unwrap();
         assert_eq!(decoded.runs, [run(2, 5, &["a", "b"]), run(3, 7, &["c"])]);
         assert_eq!(decoded.time_of(Index(6)), Some(system_time(11)));

@@ -15,7 +15,7 @@
 //! ```
 //!
 //! The leader uploads the new log entries every five seconds, and a full backup about once a day. It deletes what is
-//! older than a week. [`History`](crate::history::History) replays an archive, and writes a backup of any moment in it.
+//! older than a week, and audits the rest. [`History`](crate::history::History) replays an archive, and writes a backup of any moment in it.
 //!
 //! A bucket that is slow, full or unreachable delays no command and fills no disk. The
 //! [status](crate::ProblemKind::Backup) reports it. `docs/archive.md` in the repository has the details.
@@ -27,19 +27,23 @@
 // | `cipher`, `keys` | Encrypt them |
 // | `names`, `format`, `objects` | Name, encode and transfer them |
 // | `catalog` | Finds in the names what can be restored |
+// | `inventory` | Says what a cluster's archive should hold |
 // | `upload` | Writes the archive of a running node |
-// | `reader`, `download`, `verify` | Read an archive |
+// | `reader`, `moments`, `contents`, `download`, `verify` | Read an archive |
 mod bucket;
 mod catalog;
 mod cipher;
+mod contents;
 #[cfg(feature = "archive")]
 mod directory;
 mod download;
 mod format;
+mod inventory;
 #[cfg(feature = "archive")]
 mod keys;
 #[cfg(feature = "archive")]
 mod location;
+mod moments;
 mod names;
 mod objects;
 mod reader;
@@ -55,25 +59,31 @@ use std::{
     fmt,
     path::{self, Path},
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use crate::{
     error::{Error, Result},
     settings::escape::escape_path,
 };
+use names::Kind;
 use objects::Objects;
 
-pub(crate) use upload::Host;
+pub use crate::env::Range;
+pub(crate) use {
+    inventory::{Inventory, Keeper},
+    upload::{Host, Uploader},
+};
 // The server and the simulator are built from these. Not a stable interface.
 #[doc(hidden)]
 pub use {
-    bucket::{Bucket, Listed},
+    bucket::{Bucket, Extent, Listed},
     cipher::Cipher,
+    contents::{FullBackup, Segments},
     format::Segment,
-    reader::{FullBackup, Moment, Reader, Segments},
+    moments::Moment,
+    reader::Reader,
     settings::{KEY_VARIABLE, Settings, is_key, is_url},
-    upload::{Progress, Uploader},
 };
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -88,22 +98,6 @@ pub struct Archive {
     cluster: Option<String>,
 }
 
-/// The moments of one cluster that can be restored, without a gap.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct Range {
-    /// The cluster's id.
-    pub cluster: String,
-    /// The log index of the first state.
-    pub first_index: u64,
-    /// The log index of the last state.
-    pub last_index: u64,
-    /// The earliest time.
-    pub first_time: SystemTime,
-    /// The latest time.
-    pub last_time: SystemTime,
-}
-
 impl Archive {
     /// Describes the archive at `location`, without accessing it.
     ///
@@ -113,8 +107,9 @@ impl Archive {
     /// | `s3://BUCKET/PREFIX?region=REGION` | A bucket of Amazon S3 |
     /// | `s3://BUCKET/PREFIX?endpoint=https://HOST` | A bucket of a compatible service |
     ///
-    /// The credentials come from `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, or else from the role of the pod, the
-    /// container or the instance. `AWS_REGION` and `AWS_ENDPOINT_URL` apply unless the URL has these settings.
+    /// The credentials are found as by Amazon's tools: in `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, in a profile of
+    /// `~/.aws`, or from the role of the pod, the container or the instance. `AWS_REGION` and `AWS_ENDPOINT_URL`, or else
+    /// the profile's, apply unless the URL has these settings.
     ///
     /// `keys` has one or more [keys](Archive::generate_key), on separate lines or with commas between them. The first
     /// encrypts, and all decrypt. **Keep a copy away from the cluster**: nothing can be restored without it.
@@ -171,7 +166,8 @@ impl Archive {
     /// # Errors
     /// [`Error::Backup`] if the archive cannot be listed, or is empty.
     pub fn ranges(&self) -> Result<Vec<Range>> {
-        Ok(Reader::open_all(self)?.iter().flat_map(Reader::ranges).collect())
+        let ranges: Result<Vec<_>> = Reader::open_all(self)?.iter().map(Reader::ranges).collect();
+        Ok(ranges?.concat())
     }
 
     /// Downloads and decrypts every object, and checks that none is missing. Blocks meanwhile.
@@ -223,9 +219,15 @@ impl Archive {
 
     /// Returns the location if any cluster has written to it.
     pub(crate) async fn location_if_used(&self) -> Result<Option<String>, String> {
-        self.objects.prepare().await?;
-        let objects = self.objects.list("", None).await?;
-        Ok((!objects.is_empty()).then(|| self.objects.location()))
+        self.objects.prepare(None).await?;
+        for cluster in self.objects.clusters().await? {
+            for kind in [Kind::Manifests, Kind::Segments] {
+                if !self.objects.list(cluster, kind, 0, Extent::Page).await?.is_empty() {
+                    return Ok(Some(self.objects.location()));
+                }
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -236,14 +238,5 @@ impl fmt::Debug for Archive {
             .field("interval", &self.interval)
             .field("retention", &self.retention)
             .finish_non_exhaustive()
-    }
-}
-
-/// Shows the indexes and the times, in UTC.
-impl fmt::Display for Range {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let first = humantime::format_rfc3339_micros(self.first_time);
-        let last = humantime::format_rfc3339_micros(self.last_time);
-        write!(f, "{first} (index {}) to {last} (index {})", self.first_index, self.last_index)
     }
 }

@@ -2,12 +2,12 @@
 //!
 //! | Name | Holds |
 //! | --- | --- |
-//! | `CLUSTER/log/LAST-FIRST-TIME-KEY` | A segment: the entries `FIRST` to `LAST`, which were committed by `TIME` |
+//! | `CLUSTER/log/LAST-FIRST-TIME-KEY-BYTES` | A segment: the entries `FIRST` to `LAST`, which were committed by `TIME` |
 //! | `CLUSTER/parts/INDEX-TIME-NODE-KEY/N` | Part `N`, from 0, of the state at `INDEX`, which `NODE` had by `TIME` |
 //! | `CLUSTER/full/INDEX-TIME-NODE-KEY-PARTS` | The manifest that completes such a full backup |
 //!
 //! The cluster and the key's id are hexadecimal, and times are µs since the Unix epoch. The first number has 20 digits,
-//! so that a listing can begin at an index.
+//! so that a listing can begin at an index. With `BYTES`, a listing shows a truncated segment. Format 1 lacks that.
 
 use std::time::{Duration, SystemTime};
 
@@ -23,14 +23,20 @@ pub(super) struct SegmentName {
     pub(super) last: u64,
     pub(super) time: u64,
     pub(super) key: u32,
+    /// The size of the object, if the name states it.
+    pub(super) bytes: Option<u64>,
 }
 
 /// What the objects of one full backup share. The order is that of the log.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
 pub(super) struct BackupId {
+    #[prost(uint64, tag = "1")]
     pub(super) index: u64,
+    #[prost(uint64, tag = "2")]
     pub(super) time: u64,
+    #[prost(uint64, tag = "3")]
     pub(super) node: u64,
+    #[prost(fixed32, tag = "4")]
     pub(super) key: u32,
 }
 
@@ -51,9 +57,14 @@ impl Name {
         let index = |field: &str| field.parse().ok().filter(|index| *index < 1 << 63);
 
         let name = match fields[1..] {
-            ["log", last, first, at, id] => {
-                let segment =
-                    SegmentName { first: index(first)?, last: index(last)?, time: time(at)?, key: key(id)? };
+            ["log", last, first, at, id, ref rest @ ..] => {
+                let segment = SegmentName {
+                    first: index(first)?,
+                    last: index(last)?,
+                    time: time(at)?,
+                    key: key(id)?,
+                    bytes: rest.first().and_then(|bytes| bytes.parse().ok()),
+                };
                 (1..=segment.last).contains(&segment.first).then_some(Self::Segment(segment))?
             }
             [kind @ ("parts" | "full"), last, at, node, id, number] => {
@@ -77,11 +88,28 @@ impl Name {
 
     pub(super) fn text(self, cluster: u64) -> String {
         match self {
-            Self::Segment(SegmentName { first, last, time, key }) => {
-                format!("{}-{first}-{time}-{key:08x}", log_from(cluster, last))
+            Self::Segment(SegmentName { first, last, time, key, bytes }) => {
+                let bytes = bytes.map(|bytes| format!("-{bytes}")).unwrap_or_default();
+                format!("{}-{first}-{time}-{key:08x}{bytes}", Kind::Segments.start(cluster, last))
             }
             Self::Part(id, number) => format!("{}/{number}", parts_folder(cluster, id)),
-            Self::Manifest(id, parts) => format!("{}/{}-{parts}", folder(cluster, "full"), id.text()),
+            Self::Manifest(id, parts) => format!("{}/{}-{parts}", Kind::Manifests.folder(cluster), id.text()),
+        }
+    }
+
+    /// Returns the name that the object itself holds, from before its size was known.
+    pub(super) fn label(self, cluster: u64) -> String {
+        match self {
+            Self::Segment(segment) => Self::Segment(SegmentName { bytes: None, ..segment }).text(cluster),
+            _ => self.text(cluster),
+        }
+    }
+
+    /// Returns the index by which it is sorted.
+    pub(super) const fn index(self) -> u64 {
+        match self {
+            Self::Segment(segment) => segment.last,
+            Self::Part(id, _) | Self::Manifest(id, _) => id.index,
         }
     }
 
@@ -97,6 +125,11 @@ impl SegmentName {
     pub(super) const fn has_time(&self) -> bool {
         self.time != UNKNOWN_TIME
     }
+
+    /// Returns whether an object of this size is not what was uploaded.
+    pub(super) fn is_truncated(&self, bytes: u64) -> bool {
+        self.bytes.is_some_and(|stated| stated != bytes)
+    }
 }
 
 impl BackupId {
@@ -106,17 +139,36 @@ impl BackupId {
     }
 }
 
-pub(super) fn folder(cluster: u64, kind: &str) -> String {
-    format!("{cluster:016x}/{kind}")
+/// The folders of a cluster.
+#[derive(Clone, Copy)]
+pub(super) enum Kind {
+    Manifests,
+    Parts,
+    Segments,
+}
+
+impl Kind {
+    pub(super) fn folder(self, cluster: u64) -> String {
+        let name = match self {
+            Self::Manifests => "full",
+            Self::Parts => "parts",
+            Self::Segments => "log",
+        };
+        format!("{}/{name}", cluster_folder(cluster))
+    }
+
+    /// Returns the text after which the names sort whose [index](Name::index) is at least `index`.
+    pub(super) fn start(self, cluster: u64, index: u64) -> String {
+        format!("{}/{index:020}", self.folder(cluster))
+    }
+}
+
+pub(super) fn cluster_folder(cluster: u64) -> String {
+    format!("{cluster:016x}")
 }
 
 pub(super) fn parts_folder(cluster: u64, id: BackupId) -> String {
-    format!("{}/{}", folder(cluster, "parts"), id.text())
-}
-
-/// Returns the text after which the names of the segments sort that end at or after `index`.
-pub(super) fn log_from(cluster: u64, index: u64) -> String {
-    format!("{}/{index:020}", folder(cluster, "log"))
+    format!("{}/{}", Kind::Parts.folder(cluster), id.text())
 }
 
 /// Converts a time since the Unix epoch.
@@ -141,8 +193,12 @@ mod tests {
         let id = BackupId { index: 7, time: 8, node: 3, key: 0xab };
         for (name, text) in [
             (
-                Name::Segment(SegmentName { first: 5, last: 12, time: 9, key: 0xab }),
+                Name::Segment(SegmentName { first: 5, last: 12, time: 9, key: 0xab, bytes: None }),
                 "00000000000000c1/log/00000000000000000012-5-9-000000ab",
+            ),
+            (
+                Name::Segment(SegmentName { first: 5, last: 12, time: 9, key: 0xab, bytes: Some(40) }),
+                "00000000000000c1/log/00000000000000000012-5-9-000000ab-40",
             ),
             (Name::Part(id, 1), "00000000000000c1/parts/00000000000000000007-8-3-000000ab/1"),
             (Name::Manifest(id, 2), "00000000000000c1/full/00000000000000000007-8-3-000000ab-2"),

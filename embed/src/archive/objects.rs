@@ -1,6 +1,6 @@
 //! [`Objects`]: encrypts what goes into a bucket, and checks what comes out.
 //!
-//! The plaintext of an object is [`MAGIC`], its name and a line feed, and its contents. So no object can take the place of
+//! The plaintext of an object is [`MAGIC`], its [label](Name::label) and a line feed, and its contents. So no object can take the place of
 //! another.
 
 use std::{path::Path, sync::Arc};
@@ -8,7 +8,10 @@ use std::{path::Path, sync::Arc};
 use bytes::Bytes;
 use tokio::task::spawn_blocking;
 
-use super::{Bucket, Cipher, names::Name};
+use super::{
+    Bucket, Cipher, Extent,
+    names::{self, BackupId, Kind, Name},
+};
 use crate::{legacy, settings::escape::escape};
 
 /// The number is the version of all formats in an archive. It also rises if the entries get a meaning that the previous
@@ -17,6 +20,9 @@ const MAGIC: &str = "quorate archive 2\n";
 
 /// A service's error may be a whole page.
 const MAX_ERROR_CHARS: usize = 700;
+
+/// How often the patience with a silent upload may double.
+const MAX_DOUBLINGS: u32 = 4;
 
 #[derive(Clone)]
 pub(super) struct Objects {
@@ -38,7 +44,6 @@ pub(super) enum ReadError {
 /// One of the archive's objects in a listing.
 #[derive(Clone, Copy)]
 pub(super) struct Found {
-    pub(super) cluster: u64,
     pub(super) name: Name,
     pub(super) bytes: u64,
 }
@@ -46,6 +51,11 @@ pub(super) struct Found {
 impl Objects {
     pub(super) fn new(bucket: Arc<dyn Bucket>, cipher: Arc<dyn Cipher>) -> Self {
         Self { bucket, cipher }
+    }
+
+    /// See [`Bucket::detached`].
+    pub(super) fn detached(&self) -> Self {
+        Self::new(self.bucket.detached().unwrap_or_else(|| self.bucket.clone()), self.cipher.clone())
     }
 
     pub(super) fn location(&self) -> String {
@@ -69,17 +79,60 @@ impl Objects {
         self.cipher.keys().contains(&key)
     }
 
-    pub(super) async fn prepare(&self) -> Result<(), String> {
-        self.bucket.prepare().await.map_err(|why| self.failed("use", &why))
+    /// Creates the root, and the folder of `cluster` if there is one.
+    pub(super) async fn prepare(&self, cluster: Option<u64>) -> Result<(), String> {
+        let folder = cluster.map(names::cluster_folder).unwrap_or_default();
+        self.bucket.prepare(&folder).await.map_err(|why| self.failed("use", &why))
     }
 
-    /// Lists `folder`, and leaves out foreign objects.
-    pub(super) async fn list(&self, folder: &str, after: Option<&str>) -> Result<Vec<Found>, String> {
-        let listed = self.bucket.list(folder, after).await.map_err(|why| self.failed("list", &why))?;
-        let found = listed.into_iter().filter_map(|object| {
-            Name::parse(&object.name).map(|(cluster, name)| Found { cluster, name, bytes: object.bytes })
-        });
-        Ok(found.collect())
+    /// Returns the clusters that have a folder.
+    pub(super) async fn clusters(&self) -> Result<Vec<u64>, String> {
+        let folders = self.bucket.folders().await.map_err(|why| self.failed("list", &why))?;
+        let cluster_of = |folder: String| {
+            u64::from_str_radix(&folder, 16).ok().filter(|id| names::cluster_folder(*id) == folder)
+        };
+        Ok(folders.into_iter().filter_map(cluster_of).collect())
+    }
+
+    /// Lists the objects of one kind whose [index](Name::index) is at least `index`.
+    ///
+    /// Beginning there also spares a versioned bucket the delete markers of all that was pruned.
+    pub(super) async fn list(
+        &self,
+        cluster: u64,
+        kind: Kind,
+        index: u64,
+        extent: Extent,
+    ) -> Result<Vec<Found>, String> {
+        self.list_after(&kind.folder(cluster), kind.start(cluster, index), extent).await
+    }
+
+    pub(super) async fn list_parts(&self, cluster: u64, id: BackupId) -> Result<Vec<Found>, String> {
+        let folder = names::parts_folder(cluster, id);
+        self.list_after(&folder, folder.clone(), Extent::All).await
+    }
+
+    /// Leaves out foreign objects.
+    async fn list_after(
+        &self,
+        folder: &str,
+        mut after: String,
+        extent: Extent,
+    ) -> Result<Vec<Found>, String> {
+        loop {
+            let listed =
+                self.bucket.list(folder, &after, extent).await.map_err(|why| self.failed("list", &why))?;
+            let found: Vec<Found> = listed
+                .iter()
+                .filter_map(|object| Some(Found { name: Name::parse(&object.name)?.1, bytes: object.bytes }))
+                .collect();
+
+            // A page may have only foreign objects.
+            match listed.into_iter().map(|object| object.name).max() {
+                Some(last) if found.is_empty() && extent == Extent::Page && last > after => after = last,
+                _ => return Ok(found),
+            }
+        }
     }
 
     pub(super) async fn delete(&self, cluster: u64, names: &[Name]) -> Result<(), String> {
@@ -98,14 +151,21 @@ impl Objects {
         name: Name,
         mut pieces: Vec<Bytes>,
     ) -> Result<Bytes, String> {
-        pieces.insert(0, format!("{MAGIC}{}\n", name.text(cluster)).into());
+        pieces.insert(0, format!("{MAGIC}{}\n", name.label(cluster)).into());
         let object = self.compute(move |cipher| cipher.encrypt(&pieces)).await?;
         object.map(Bytes::from).map_err(|why| format!("can't encrypt an object: {why}"))
     }
 
-    /// Stores what [`Objects::seal`] has returned.
-    pub(super) async fn put(&self, cluster: u64, name: Name, object: Bytes) -> Result<(), String> {
-        self.bucket.put(&name.text(cluster), object).await.map_err(|why| self.failed("write to", &why))
+    /// Stores what [`Objects::seal`] has returned, after this many `failures` to do so.
+    pub(super) async fn put(
+        &self,
+        cluster: u64,
+        name: Name,
+        object: Bytes,
+        failures: u32,
+    ) -> Result<(), String> {
+        let stored = self.bucket.put(&name.text(cluster), object, failures.min(MAX_DOUBLINGS));
+        stored.await.map_err(|why| self.failed("write to", &why))
     }
 
     /// Returns an object's contents.
@@ -136,7 +196,7 @@ impl Objects {
         let Some(named) = after(MAGIC).or_else(|| after(legacy::ARCHIVE_MAGIC)) else {
             return Err(unusable("has an unknown format. Use a newer release of quorate"));
         };
-        match named.strip_prefix(format!("{text}\n").as_bytes()) {
+        match named.strip_prefix(format!("{}\n", name.label(cluster)).as_bytes()) {
             Some(contents) => Ok(plaintext.slice_ref(contents)),
             None => Err(self.damaged(cluster, name, "it has the contents of another object")),
         }

@@ -1,44 +1,30 @@
-//! [`Reader`]: finds a moment in one cluster's archive, and downloads what is needed to restore it. Its calls block.
+//! [`Reader`]: lists one cluster's archive, and chooses the objects that restore a moment. Its calls block.
 
-use std::{collections::BTreeMap, fmt, iter, ops::RangeInclusive, sync::Arc, time::SystemTime};
+use std::{
+    fmt, iter,
+    ops::RangeInclusive,
+    sync::{Arc, Mutex, PoisonError},
+    time::SystemTime,
+};
 
-use bytes::{Buf as _, Bytes};
-use prost::Message as _;
-use quorate_core::{Snapshot, Source, StateError};
+use tracing::warn;
 
 use super::{
-    Archive, Range, Segment,
+    Archive, FullBackup, Moment, Range, Segment, Segments,
     catalog::{Catalog, Chain},
-    download::{Client, Download, Threads},
-    format::{Fingerprint, Manifest, TOLERANCE},
-    names::{BackupId, Name, SegmentName, micros, show, system_time},
+    download::{Client, Threads},
+    names::{Kind, cluster_folder, micros, system_time},
 };
 use crate::{
     error::{Error, Result},
     settings::escape::escape,
 };
 
-/// Two leaders' clocks may differ by this many µs before a time counts as ambiguous.
-const CLOCK_SKEW: u64 = 5_000_000;
-
-/// A point in a cluster's history.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub enum Moment {
-    /// After the log entry with this index. All steps of one entry take effect together, so the state before a
-    /// [step](crate::history::Step) is at its index less 1.
-    Index(u64),
-    /// After the last entry that was committed by this time.
-    Time(SystemTime),
-    /// After the last entry.
-    End,
-}
-
 /// Reads the objects that one cluster had when it was opened. Not a stable interface.
 pub struct Reader {
     pub(super) client: Client,
-    pub(super) catalog: Catalog,
-    pub(super) chains: Vec<Chain>,
+    /// Most restores need only the segments after the newest full backup, so earlier ones are listed on demand.
+    catalog: Mutex<Arc<Catalog>>,
 }
 
 impl Reader {
@@ -64,52 +50,92 @@ impl Reader {
     /// If the archive cannot be listed, or has no such cluster.
     pub fn open_all(archive: &Archive) -> Result<Vec<Self>> {
         let threads = Arc::new(Threads::start()?);
-        let objects = archive.objects.clone();
-        let listing = threads.spawn(async move { objects.list("", None).await });
-        let listed = listing.wait()?.map_err(Error::Backup)?;
+        let objects = archive.objects.detached();
+        let open = |cluster| {
+            let reader = Self::list(Client { objects: objects.clone(), cluster, threads: threads.clone() })?;
+            Ok::<_, Error>(reader.listed().last_index().is_some().then_some(reader))
+        };
 
-        let mut catalogs: BTreeMap<u64, Catalog> = BTreeMap::new();
-        for object in listed {
-            catalogs.entry(object.cluster).or_default().add(object);
+        let chosen_id = archive.cluster.as_ref().and_then(|id| u64::from_str_radix(id.trim(), 16).ok());
+        if let Some(reader) = chosen_id.map(open).transpose()?.flatten() {
+            return Ok(vec![reader]);
         }
 
+        let root = objects.clone();
         let mut readers = Vec::new();
-        for (cluster, catalog) in catalogs {
-            let client = Client { objects: archive.objects.clone(), cluster, threads: threads.clone() };
-            readers.push(Self { client, chains: catalog.chains(), catalog });
+        for cluster in threads.spawn(async move { root.clusters().await }).wait()?.map_err(Error::Backup)? {
+            readers.extend(open(cluster)?);
         }
-        readers.sort_by_key(|reader| reader.chains.last().map(Chain::last_time));
+        readers.sort_by_cached_key(|reader| reader.listed().chains().last().map(Chain::last_time));
 
-        let location = archive.objects.location();
-        if readers.is_empty() {
-            return Err(Error::Backup(format!(
+        let location = objects.location();
+        match &archive.cluster {
+            _ if readers.is_empty() => Err(Error::Backup(format!(
                 "{location} holds no archive. Give the location that the nodes were given"
-            )));
-        }
-
-        let Some(chosen) = &archive.cluster else { return Ok(readers) };
-        let chosen_id = u64::from_str_radix(chosen.trim(), 16).ok();
-        match readers.iter().position(|reader| Some(reader.cluster()) == chosen_id) {
-            Some(position) => Ok(vec![readers.swap_remove(position)]),
-            None => Err(Error::Backup(format!(
+            ))),
+            Some(chosen) => Err(Error::Backup(format!(
                 "{location} has no cluster '{}', but {}",
                 escape(chosen),
                 describe_all(&readers)
             ))),
+            None => Ok(readers),
         }
     }
 
-    pub(super) fn list_again(&mut self) -> Result<()> {
-        let objects = self.client.objects.clone();
-        let folder = format!("{:016x}", self.cluster());
-        let listed = self.client.threads.spawn(async move { objects.list(&folder, None).await }).wait()?;
+    // ---- listings ----
 
+    pub(super) fn list(client: Client) -> Result<Self> {
+        // The manifests come first, so whatever they need is complete when the rest is listed.
         let mut catalog = Catalog::default();
-        catalog.extend(listed.map_err(Error::Backup)?);
-        self.chains = catalog.chains();
-        self.catalog = catalog;
-        Ok(())
+        catalog.extend(client.list(Kind::Manifests, 0)?);
+        if let Some(oldest) = catalog.manifests.keys().next() {
+            catalog.extend(client.list(Kind::Parts, oldest.index)?);
+        }
+
+        let newest = catalog.backups().next_back().or_else(|| catalog.manifests.keys().next().copied());
+        catalog.listed_from = newest.map_or(0, |id| id.index);
+        catalog.extend(client.list(Kind::Segments, catalog.listed_from)?);
+        Ok(Self { client, catalog: Mutex::new(Arc::new(catalog)) })
     }
+
+    /// Returns what has been listed so far.
+    pub(super) fn listed(&self) -> Arc<Catalog> {
+        self.catalog.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns a catalog that has the segments from `index` on.
+    fn catalog_from(&self, index: u64) -> Result<Arc<Catalog>> {
+        let mut catalog = self.catalog.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = catalog.listed_from;
+        if index < known {
+            // Later uploads are left out, so that the end stays where it was.
+            let earlier =
+                self.client.list(Kind::Segments, index)?.into_iter().filter(|it| it.name.index() < known);
+            let catalog = Arc::make_mut(&mut catalog);
+            catalog.extend(earlier);
+            catalog.listed_from = index;
+
+            // Pruning begins with the manifests, so what it has taken meanwhile is no gap.
+            let left = self.client.list(Kind::Manifests, 0)?;
+            let oldest_left = left.iter().map(|it| it.name.index()).min().unwrap_or_default().min(known);
+            catalog.manifests.retain(|id, _| id.index >= oldest_left);
+        }
+        Ok(catalog.clone())
+    }
+
+    /// Returns a catalog that has the segments from the newest full backup at or before `index`.
+    pub(super) fn catalog_for(&self, index: u64) -> Result<Arc<Catalog>> {
+        let backup = self.listed().backups().rfind(|id| id.index <= index);
+        self.catalog_from(backup.map_or(u64::MAX, |id| id.index))
+    }
+
+    /// Returns a catalog that has all segments from the oldest full backup on.
+    pub(super) fn whole(&self) -> Result<Arc<Catalog>> {
+        let oldest = self.listed().manifests.keys().next().map_or(0, |id| id.index);
+        self.catalog_from(oldest)
+    }
+
+    // ---- what it has ----
 
     /// Returns the cluster's id.
     #[must_use]
@@ -118,333 +144,162 @@ impl Reader {
     }
 
     /// Returns what can be restored.
-    #[must_use]
-    pub fn ranges(&self) -> Vec<Range> {
+    ///
+    /// # Errors
+    /// If the archive cannot be listed.
+    pub fn ranges(&self) -> Result<Vec<Range>> {
         let range_of = |chain: &Chain| Range {
-            cluster: format!("{:016x}", self.cluster()),
+            cluster: cluster_folder(self.cluster()),
             first_index: chain.backup.index,
             last_index: chain.last(),
             first_time: system_time(chain.backup.time),
             last_time: system_time(chain.last_time()),
         };
-        self.chains.iter().map(range_of).collect()
+        Ok(self.whole()?.intact().chains().iter().map(range_of).collect())
     }
 
-    /// Returns the size of all objects.
-    #[must_use]
-    pub fn stored_bytes(&self) -> u64 {
-        self.catalog.parts.values().chain(self.catalog.segments.values()).sum()
+    /// Returns the size of the full backups, and of the log since the oldest.
+    ///
+    /// # Errors
+    /// If the archive cannot be listed.
+    pub fn stored_bytes(&self) -> Result<u64> {
+        let catalog = self.whole()?;
+        Ok(catalog.parts.values().chain(catalog.segments.values()).sum())
     }
-
-    // ---- moments ----
 
     /// Returns the first index that can be restored.
     ///
     /// # Errors
     /// If there is none.
     pub fn first_index(&self) -> Result<u64> {
-        let first = self.chains.first().map(|chain| chain.backup.index);
+        let first = self.listed().backups().next().map(|id| id.index);
         first.ok_or_else(|| self.uncovered("nothing can be restored"))
+    }
+
+    /// Returns the index of the last full backup before any that is dated after `time`, or 0.
+    #[must_use]
+    pub fn last_backup_by(&self, time: SystemTime) -> u64 {
+        self.listed().backups().take_while(|id| system_time(id.time) <= time).last().map_or(0, |id| id.index)
     }
 
     /// Returns the last index that any object has.
     #[must_use]
     pub fn last_index(&self) -> u64 {
-        self.catalog.last_index().unwrap_or_default()
-    }
-
-    /// Returns the index of `moment`.
-    ///
-    /// # Errors
-    /// If exactly that state cannot be restored.
-    pub fn index_of(&self, moment: Moment) -> Result<u64> {
-        let index = match moment {
-            Moment::Index(index) => index,
-            Moment::Time(time) => {
-                let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-                return self.index_at(micros(since_epoch));
-            }
-            Moment::End => self.last_index(),
-        };
-
-        if self.chains.iter().any(|chain| chain.contains(index)) {
-            return Ok(index);
-        }
-
-        let what = match moment {
-            Moment::End => format!(
-                "the last entry, at index {index}, cannot be restored, because earlier ones are missing"
-            ),
-            _ => format!("index {index} cannot be restored"),
-        };
-        Err(self.uncovered(&what))
-    }
-
-    /// Returns the index of the last entry that was committed by `time`.
-    fn index_at(&self, time: u64) -> Result<u64> {
-        // The archive cannot tell whether anything happened after its last segment.
-        let reaches = |chain: &&Chain| chain.segments.iter().any(|segment| segment.time >= time);
-        let mut chains = self.chains.iter().filter(|chain| chain.backup.time <= time).filter(reaches);
-        let chain = chains
-            .next_back()
-            .ok_or_else(|| self.uncovered(&format!("{} cannot be restored", show(time))))?;
-
-        // If no segment is later than `time`, one ends exactly then.
-        let first_later = chain.segments.iter().position(|segment| segment.time > time);
-        let position = first_later.or_else(|| chain.segments.iter().rposition(SegmentName::has_time));
-        let (earlier, later) = chain.segments.split_at(position.unwrap_or_default());
-
-        let is_repeated = later.iter().any(|segment| segment.has_time() && segment.time + CLOCK_SKEW < time);
-
-        // A chain's times are upper bounds, so it may seem to end a little after the next has begun.
-        let is_in_another_chain = chains.any(|earlier| earlier.last_time() > chain.backup.time + CLOCK_SKEW);
-        if is_repeated || is_in_another_chain {
-            return Err(Error::Backup(format!(
-                "{} is ambiguous, because later entries have earlier times, as when clocks are set back. Choose an index instead",
-                show(time)
-            )));
-        }
-
-        self.index_within(later[0], earlier, chain.backup.index, time)
-    }
-
-    /// Finds `time` in the marks of the segment `name`. Its chain has a full backup at `start`, and the `earlier` segments.
-    fn index_within(&self, name: SegmentName, earlier: &[SegmentName], start: u64, time: u64) -> Result<u64> {
-        let segment = self.read_segment(name)?;
-
-        // The last entry that is known to have been committed by `time`.
-        let last_timed = earlier.iter().rfind(|segment| segment.has_time());
-        let mut index = last_timed.map_or(start, |segment| segment.last);
-
-        // No entry after `index` was committed before this. Only a mark's lower bound shows that: the time of a mark, a
-        // segment or a backup may be long after the commits of later entries.
-        let mut earliest = 0;
-
-        // Segments may overlap, so the marks of entries that an earlier one has are skipped.
-        let before = earlier.last().map_or(start, |segment| segment.last);
-        for mark in segment.marks.iter().filter(|mark| mark.last > before) {
-            let is_included = mark.time <= time;
-            let follows_untimed = index < before;
-            if is_included || !follows_untimed {
-                earliest = earliest.max(mark.time.saturating_sub(mark.uncertainty));
-            }
-            if !is_included {
-                break;
-            }
-            index = mark.last;
-        }
-
-        let is_within_tolerance = |earliest: u64| earliest + TOLERANCE >= time;
-        if is_within_tolerance(earliest) {
-            return Ok(index);
-        }
-
-        // Entries are committed in order, so the lower bounds of the previous segment hold too.
-        if let Some(previous) = last_timed {
-            let marks = self.read_segment(*previous)?.marks;
-            if marks.iter().any(|mark| is_within_tolerance(mark.time.saturating_sub(mark.uncertainty))) {
-                return Ok(index);
-            }
-        }
-        Err(Error::Backup(format!(
-            "{} cannot be restored, because the entries after index {index} were committed at unknown times, perhaps \
-             before then. Choose an index, such as {index} for the state before them, or another time",
-            show(time),
-        )))
-    }
-
-    fn read_segment(&self, name: SegmentName) -> Result<Segment> {
-        let contents = self.client.fetch(Name::Segment(name)).wait()??;
-        self.client.decode_segment(name, contents, 0)
+        self.listed().last_index().unwrap_or_default()
     }
 
     /// Returns the error for a moment that is not covered, with what is.
     pub(super) fn uncovered(&self, what: &str) -> Error {
-        let missing = self.catalog.manifests.keys().find_map(|id| self.catalog.missing_part(*id));
+        let catalog = self.listed();
+        let missing = catalog.manifests.keys().find_map(|id| catalog.missing_part(*id));
         let missing = missing
             .map(|part| format!(" {} is missing.", self.client.objects.describe(self.cluster(), part)));
         Error::Backup(format!(
-            "{what}.{} {} has {self}",
+            "{what}.{} {} has {}",
             missing.unwrap_or_default(),
-            self.client.objects.location()
+            self.client.objects.location(),
+            self.describe()
         ))
+    }
+
+    pub(super) fn lacks_entries_after(&self, index: u64) -> Error {
+        self.uncovered(&format!("the entries after index {index} are missing"))
+    }
+
+    fn describe(&self) -> String {
+        match self.ranges() {
+            Ok(ranges) if ranges.is_empty() => "no complete full backup".to_owned(),
+            Ok(ranges) => ranges.iter().map(Range::to_string).collect::<Vec<_>>().join(", and "),
+            Err(error) => format!("unknown contents ({error})"),
+        }
     }
 
     // ---- downloads ----
 
-    /// Begins to download the newest full backup from which `index` can be reached.
+    /// Calls `load` with the newest full backup from which `index` can be reached, or without one with the oldest. If that
+    /// cannot be read, is damaged or has another key, calls it again with the next.
     ///
     /// # Errors
-    /// If there is none, or its manifest cannot be read.
-    pub fn backup_for(&self, index: u64) -> Result<FullBackup> {
-        let index = self.index_of(Moment::Index(index))?;
-        let newest = self.catalog.backups().rev().find(|id| id.index <= index);
-        self.backup(newest.ok_or_else(|| self.uncovered("a full backup is missing"))?)
-    }
+    /// That of `load`, or why the first full backup is of no use if no other is.
+    pub fn load<T>(&self, index: Option<u64>, mut load: impl FnMut(FullBackup) -> Result<T>) -> Result<T> {
+        let mut candidates: Vec<_> = self.listed().backups().collect();
+        if let Some(index) = index {
+            self.index_of(Moment::Index(index))?;
+            candidates.retain(|id| id.index <= index);
+            candidates.reverse();
+        }
 
-    pub(super) fn backup(&self, id: BackupId) -> Result<FullBackup> {
-        let parts = self.catalog.manifests.get(&id).copied().unwrap_or_default();
-        let name = Name::Manifest(id, parts);
-        let damaged =
-            |why: String| Error::Backup(self.client.objects.damaged(self.cluster(), name, &why).to_string());
+        let mut passed_over = Vec::new();
+        for id in candidates {
+            let why = match FullBackup::open(&self.client, &self.listed(), id) {
+                Ok(mut backup) => {
+                    let chain =
+                        Chain { backup: id, segments: self.catalog_from(id.index)?.segments_after(id.index) };
+                    if index.is_some_and(|index| !chain.contains(index)) {
+                        break;
+                    }
 
-        let contents = self.client.fetch(name).wait()??;
-        let manifest = Manifest::decode(contents).map_err(|error| damaged(error.to_string()))?;
+                    backup.passed_over.clone_from(&passed_over);
+                    let damage = backup.damage();
+                    match (load(backup), damage.get()) {
+                        (Err(_), Some(why)) => why.clone(),
+                        (result, _) => return result,
+                    }
+                }
+                Err(why) => why.to_string(),
+            };
+            warn!(why, "a full backup is of no use");
+            passed_over.push(why);
+        }
 
-        let size_of = |number| self.catalog.parts.get(&(id, number)).copied().unwrap_or_default();
-        Ok(FullBackup {
-            snapshot: manifest.snapshot(id.index).map_err(damaged)?,
-            is_application: manifest.is_application,
-            time: system_time(id.time),
-            stored_bytes: self.catalog.bytes_of(id),
-            parts: self.client.download((0..parts).map(|number| (Name::Part(id, number), size_of(number)))),
-            part: Bytes::new(),
+        Err(match passed_over.first() {
+            Some(why) => Error::Backup(format!("{why}. No other full backup can take its place")),
+            None => self.uncovered("nothing can be restored"),
         })
     }
 
     /// Returns all entries from about `time` on, even those after a gap, and the indexes that are missing.
+    ///
+    /// # Errors
+    /// If the archive cannot be listed.
     pub fn segments_since(
         &self,
         time: SystemTime,
-    ) -> (impl Iterator<Item = Result<Segment>>, Vec<RangeInclusive<u64>>) {
+    ) -> Result<(impl Iterator<Item = Result<Segment>>, Vec<RangeInclusive<u64>>)> {
+        let catalog = self.whole()?.intact();
         let time = micros(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
-        let earlier = self.catalog.segments.keys().take_while(|segment| segment.time < time).last();
-        let oldest = self.chains.first().map_or(0, |chain| chain.backup.index);
+        let earlier = catalog.segments.keys().take_while(|segment| segment.time < time).last();
+        let oldest = catalog.backups().next().map_or(0, |id| id.index);
         let start = earlier.map_or(oldest, |segment| segment.last.max(oldest));
 
         // Reading resumes after each gap. The gaps are returned separately, and so are no errors.
-        let gaps = self.catalog.gaps_after(start);
+        let gaps = catalog.gaps_after(start);
         let starts = iter::once(start).chain(gaps.clone().into_iter().map(|gap| *gap.end()));
-        let segments = starts.flat_map(|index| Segments { gap: None, ..self.segments_after(index, None) });
-        (segments, gaps)
+        let catalog = Arc::new(catalog);
+        let segments =
+            starts.flat_map(move |index| Segments::new(&self.client, catalog.clone(), index, None));
+        Ok((segments, gaps))
     }
 
     /// Returns the entries after `index`, which was appended in `term` if that is known.
-    #[must_use]
-    pub fn segments_after(&self, index: u64, term: Option<u64>) -> Segments {
-        let names = self.catalog.segments_after(index);
-        let last = names.last().map_or(index, |segment| segment.last);
-
-        let has_gap = self.catalog.last_index().is_some_and(|end| end > last);
-        let gap = has_gap.then(|| self.uncovered(&format!("the entries after index {last} are missing")));
-
-        let sized = names.iter().map(|name| (Name::Segment(*name), self.catalog.segments[name]));
-        Segments { objects: self.client.download(sized), last: index, term, fingerprint: None, gap }
+    ///
+    /// # Errors
+    /// If the archive cannot be listed.
+    pub fn segments_after(&self, index: u64, term: Option<u64>) -> Result<Segments> {
+        let catalog = self.catalog_from(index)?;
+        let gap = catalog.gaps_after(index).first().map(|gap| self.lacks_entries_after(gap.start() - 1));
+        Ok(Segments::new(&self.client, catalog, index, term).ending_with(gap))
     }
 }
 
 fn describe_all(readers: &[Reader]) -> String {
-    let clusters = readers.iter().map(|reader| format!("cluster {:016x} with {reader}", reader.cluster()));
-    clusters.collect::<Vec<_>>().join("; ")
-}
-
-/// Lists the ranges.
-impl fmt::Display for Reader {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ranges: Vec<String> = self.ranges().iter().map(Range::to_string).collect();
-        if ranges.is_empty() {
-            f.write_str("no complete full backup")
-        } else {
-            f.write_str(&ranges.join(", and "))
-        }
-    }
+    let describe =
+        |reader: &Reader| format!("cluster {} with {}", cluster_folder(reader.cluster()), reader.describe());
+    readers.iter().map(describe).collect::<Vec<_>>().join("; ")
 }
 
 impl fmt::Debug for Reader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Reader").field(&self.ranges()).finish()
-    }
-}
-
-/// A full backup, whose state is downloaded as it is read. Not a stable interface.
-#[derive(Debug)]
-pub struct FullBackup {
-    /// Its position in the log.
-    pub snapshot: Snapshot,
-    /// Whether it is the state of a [`Node`](crate::Node), and not the server's.
-    pub is_application: bool,
-    /// When it was taken.
-    pub time: SystemTime,
-    /// Its size in the archive.
-    pub stored_bytes: u64,
-    parts: Download,
-    /// What is left of the current part.
-    part: Bytes,
-}
-
-impl Source for FullBackup {
-    fn read(&mut self, out: &mut [u8]) -> Result<usize, StateError> {
-        let mut filled = 0;
-        while filled < out.len() {
-            if self.part.is_empty() {
-                let Some((_, _, part)) = self.parts.next()? else { break };
-                self.part = part;
-            }
-
-            let bytes = self.part.len().min(out.len() - filled);
-            self.part.copy_to_slice(&mut out[filled..filled + bytes]);
-            filled += bytes;
-        }
-
-        Ok(filled)
-    }
-}
-
-/// Consecutive entries, which are downloaded as they are read. A gap is an error. Not a stable interface.
-#[derive(Debug)]
-pub struct Segments {
-    objects: Download,
-    /// The last entry so far, and what is known about it.
-    last: u64,
-    term: Option<u64>,
-    fingerprint: Option<Fingerprint>,
-    /// Follows the last segment, if the archive goes on later.
-    pub(super) gap: Option<Error>,
-}
-
-impl Segments {
-    /// Returns about how much must be downloaded to get to `index`.
-    #[must_use]
-    pub fn stored_bytes_through(&self, index: u64) -> u64 {
-        let is_needed = |name: &Name| matches!(name, Name::Segment(segment) if segment.first <= index);
-        self.objects.waiting.iter().filter(|(name, _)| is_needed(name)).map(|(_, bytes)| bytes).sum()
-    }
-
-    fn read(&mut self) -> Result<Option<Segment>> {
-        let Some((object @ Name::Segment(name), bytes, contents)) = self.objects.next()? else {
-            return match self.gap.take() {
-                Some(gap) => Err(gap),
-                None => Ok(None),
-            };
-        };
-
-        let client = &self.objects.client;
-        let mut segment = client.decode_segment(name, contents, bytes)?;
-
-        // The segments of two leaders may overlap, and no entry may be applied twice.
-        segment.start_at(self.last + 1);
-
-        // A copy of the cluster has the same id, and a restore must not mix the two histories (decision 63).
-        let is_foreign = segment.previous.is_some_and(|previous| {
-            let has_other_entry = self.fingerprint.is_some_and(|own| own != previous);
-            let has_other_term = self.term.is_some_and(|own| own != previous.term);
-            has_other_entry || has_other_term
-        });
-        if is_foreign {
-            return Err(client.forked(object));
-        }
-
-        self.last = name.last;
-        self.term = None;
-        self.fingerprint = segment.fingerprint_at(name.last);
-        Ok(Some(segment))
-    }
-}
-
-impl Iterator for Segments {
-    type Item = Result<Segment>;
-
-    fn next(&mut self) -> Option<Result<Segment>> {
-        self.read().transpose()
+        f.debug_tuple("Reader").field(&cluster_folder(self.cluster())).finish()
     }
 }

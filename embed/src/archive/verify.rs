@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::Source as _;
 
-use super::{Reader, format::Fingerprint, names::Name};
+use super::{FullBackup, Reader, catalog::Catalog, format::Fingerprint, names::Name};
 use crate::error::{Error, Result};
 
 /// How often a check begins again because the cluster has added or deleted a full backup meanwhile.
@@ -20,15 +20,22 @@ impl Reader {
     }
 
     fn find_missing(&self) -> Result<()> {
+        let catalog = self.whole()?;
         let first = self.first_index()?;
 
-        let lacks_part = self.catalog.manifests.keys().any(|id| self.catalog.missing_part(*id).is_some());
+        let lacks_part = catalog.manifests.keys().any(|id| catalog.missing_part(*id).is_some());
         if lacks_part {
             return Err(self.uncovered("a full backup is incomplete"));
         }
 
-        match self.segments_after(first, None).gap {
-            Some(gap) => Err(gap),
+        if let Some((name, bytes)) = catalog.segments.iter().find(|(name, bytes)| name.is_truncated(**bytes))
+        {
+            let why = format!("it has {bytes} bytes, and not as many as its name states");
+            return Err(self.client.objects.damaged(self.cluster(), Name::Segment(*name), &why).into());
+        }
+
+        match catalog.gaps_after(first).first() {
+            Some(gap) => Err(self.lacks_entries_after(gap.start() - 1)),
             None => Ok(()),
         }
     }
@@ -40,8 +47,9 @@ impl Reader {
     pub fn verify(&mut self, advance: &mut dyn FnMut(u64)) -> Result<()> {
         self.while_changing(|reader| {
             // Gaps are checked last: an old one is permanent, and must not hide damage to what can still be restored.
-            let terms = reader.verify_backups(advance)?;
-            reader.verify_segments(reader.first_index()?, &terms, advance)?;
+            let catalog = reader.whole()?;
+            let terms = reader.verify_backups(&catalog, advance)?;
+            reader.verify_segments(&catalog, &terms, advance)?;
             reader.find_missing()
         })
     }
@@ -51,11 +59,10 @@ impl Reader {
         for _ in 0..RESTARTS {
             let Err(error) = check(self) else { return Ok(()) };
 
-            let before = self.catalog.manifests.clone();
-            let listed = self.list_again();
-            let has_changed = listed.is_ok() && self.catalog.manifests != before;
-            if !has_changed {
-                return Err(error);
+            let is_changed = |again: &Self| again.listed().manifests != self.listed().manifests;
+            match Self::list(self.client.clone()).ok().filter(is_changed) {
+                Some(again) => *self = again,
+                None => return Err(error),
             }
         }
 
@@ -63,12 +70,12 @@ impl Reader {
     }
 
     /// Reads every complete full backup. Returns the term of each one's last entry, by index.
-    fn verify_backups(&self, advance: &mut dyn FnMut(u64)) -> Result<BTreeMap<u64, u64>> {
+    fn verify_backups(&self, catalog: &Catalog, advance: &mut dyn FnMut(u64)) -> Result<BTreeMap<u64, u64>> {
         let mut terms = BTreeMap::new();
         let mut buffer = vec![0; 1 << 20];
 
-        for id in self.catalog.backups() {
-            let mut backup = self.backup(id)?;
+        for id in catalog.backups() {
+            let mut backup = FullBackup::open(&self.client, catalog, id)?;
             terms.insert(id.index, backup.snapshot.last.term.0);
 
             loop {
@@ -86,17 +93,18 @@ impl Reader {
     /// Reads the segments that overlap too, because a restore from a later full backup may use them.
     fn verify_segments(
         &self,
-        first: u64,
+        catalog: &Catalog,
         terms: &BTreeMap<u64, u64>,
         advance: &mut dyn FnMut(u64),
     ) -> Result<()> {
         // Earlier ones may be being deleted.
-        let segments = self.catalog.segments.iter().filter(|(name, _)| name.last > first);
+        let first = self.first_index()?;
+        let segments = catalog.segments.iter().filter(|(name, _)| name.last > first);
         let mut download = self.client.download(segments.map(|(name, bytes)| (Name::Segment(*name), *bytes)));
         let mut last_entries: BTreeMap<u64, Fingerprint> = BTreeMap::new();
 
-        while let Some((object @ Name::Segment(name), bytes, contents)) = download.next()? {
-            let segment = self.client.decode_segment(name, contents, bytes)?;
+        while let Some((object @ Name::Segment(name), bytes, contents)) = download.next() {
+            let segment = self.client.decode_segment(name, contents?, bytes)?;
 
             // A segment also has the fingerprint of the entry before its first.
             let known = name.first - 1..=name.last;

@@ -310,6 +310,9 @@ impl Builder {
     /// verified, and no other file ever is, so nodes can share the directory. A failure is logged, shown in the
     /// [status](crate::Status::problem), and retried within a minute.
     ///
+    /// Once the node has used a directory, it takes an empty one for a volume that is not mounted, and writes nothing there
+    /// until [`Node::reset_backups`].
+    ///
     /// ```
     #[doc = include_str!("../doctest_prelude.txt")]
     /// # let backup_dir = dir.join("backups");

@@ -1,6 +1,6 @@
 //! Carries out the requests of `quorate cluster` that need a running node (decision 62).
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_core::NodeId;
 use quorate_runtime_tokio::ControlError;
@@ -8,9 +8,10 @@ use tokio::time::timeout;
 
 use super::{Operations, space::Ledger};
 use crate::{
+    archive::Range,
     env::{
         BoxedFuture,
-        admin::{Action, Details},
+        admin::{Action, Details, ReportedRange, Restorable},
         backup_file::Source,
     },
     error::{Error, Result, Stopped},
@@ -45,6 +46,7 @@ impl Operations {
                 let was_paused = self.members.read(|it| it.member_list().timeline().is_paused).await?;
                 self.resume().await.map(|()| was_paused.to_string())
             }
+            Action::ResetBackups(()) => self.reset_backups().await.map(nothing),
             other => match self.application() {
                 Some(application) => application.carry_out(other).await,
                 None => Err(Error::Refused(
@@ -111,6 +113,10 @@ impl Operations {
             state_bytes: ledger.as_ref().map(Ledger::state_bytes).filter(|bytes| *bytes > 0),
             free_bytes: ledger.map(|ledger| ledger.free()),
             last_backup: last_backup.map(|time| time.as_secs()),
+            archive: self
+                .uploader
+                .as_ref()
+                .map(|it| Restorable { ranges: it.restorable().iter().map(report).collect() }),
             build: None,
             confirmed: None,
         };
@@ -118,6 +124,16 @@ impl Operations {
             application.add_to_details(&mut details);
         }
         Some(details)
+    }
+}
+
+fn report(range: &Range) -> ReportedRange {
+    let micros = |time: SystemTime| time.duration_since(UNIX_EPOCH).map_or(0, |it| it.as_micros() as u64);
+    ReportedRange {
+        first_index: range.first_index,
+        last_index: range.last_index,
+        first_time: micros(range.first_time),
+        last_time: micros(range.last_time),
     }
 }
 

@@ -18,7 +18,7 @@ use super::{
     health::RaftHealth,
 };
 use crate::{
-    archive::{Archive, Host, Uploader},
+    archive::{Archive, Host, Keeper, Uploader},
     env::{
         BoxedFuture, Health, Status,
         admin::{Action, Details},
@@ -90,6 +90,7 @@ pub(crate) struct Operations {
     /// Held while this node writes a backup that an operator has asked for.
     pub(super) requested_backup: Arc<tokio::sync::Mutex<()>>,
     pub(super) uploader: Option<Uploader>,
+    pub(super) inventory: Arc<Keeper>,
 
     pub(super) health: Health,
     pub(super) raft_health: RaftHealth,
@@ -135,8 +136,17 @@ impl Running {
     /// `space` must be the one in the guard of the member's snapshots.
     pub(crate) fn new(member: AnyMember, space: Arc<DiskSpace>, options: &Options) -> Self {
         let raft = member.raft().clone();
-        let new_uploader =
-            |archive| Uploader::new(archive, &raft, member.client.cluster, member.dir(), member.survey());
+        let inventory = Arc::new(Keeper::new(member.client.clone(), member.views.clone()));
+        let new_uploader = |archive| {
+            Uploader::new(
+                archive,
+                &raft,
+                inventory.clone(),
+                member.client.cluster,
+                member.dir(),
+                member.survey(),
+            )
+        };
 
         let operations = Operations {
             members: member.client.clone(),
@@ -150,6 +160,7 @@ impl Running {
             backups: watch::Sender::default(),
             requested_backup: Arc::default(),
             uploader: options.archive.as_ref().map(new_uploader),
+            inventory,
             health: options.health.clone(),
             raft_health: RaftHealth::new(raft.clone(), member.peers()),
             task_problems: member.problems.clone(),

@@ -10,7 +10,7 @@ pub(crate) struct Request {
     /// The member that is meant. One name can lead to several.
     #[prost(uint64, tag = "13")]
     pub(crate) member: u64,
-    #[prost(oneof = "Action", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 14, 15")]
+    #[prost(oneof = "Action", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 14, 15, 16")]
     pub(crate) action: Option<Action>,
 }
 
@@ -46,6 +46,8 @@ pub(crate) enum Action {
     Resume(()),
     #[prost(uint64, tag = "15")]
     KeepStateForRollback(u64),
+    #[prost(message, tag = "16")]
+    ResetBackups(()),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -170,4 +172,26 @@ pub(crate) struct Details {
     /// The members that have just answered its ping.
     #[prost(uint64, repeated, tag = "14")]
     pub(crate) reaches: Vec<u64>,
+    /// What can be restored from its archive, if it has one.
+    #[prost(message, optional, tag = "15")]
+    pub(crate) archive: Option<Restorable>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Restorable {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) ranges: Vec<ReportedRange>,
+}
+
+/// Its times are in µs since the Unix epoch.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct ReportedRange {
+    #[prost(uint64, tag = "1")]
+    pub(crate) first_index: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) last_index: u64,
+    #[prost(uint64, tag = "3")]
+    pub(crate) first_time: u64,
+    #[prost(uint64, tag = "4")]
+    pub(crate) last_time: u64,
 }

@@ -88,6 +88,9 @@ pub struct Status {
     pub failed_steps: u64,
     /// On a leader with an [archive](crate::Builder::archive), the age of the oldest entry that is not uploaded.
     pub archive_lag: Option<Duration>,
+    /// The moments to which a restore from the archive is known to work, oldest first. A follower learns of the newest ones
+    /// up to five minutes late.
+    pub restorable: Vec<super::Range>,
 }
 
 impl Status {
@@ -105,6 +108,7 @@ impl Status {
             is_backup_overdue: false,
             failed_steps: 0,
             archive_lag: None,
+            restorable: Vec::new(),
         }
     }
 

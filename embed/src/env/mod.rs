@@ -9,7 +9,7 @@
 //! | `backup_file`, `partial` | Write and read one backup, under a temporary name until it is complete |
 //! | `reload` | Loads a secret or certificates again when their files change |
 //! | `space` | The free space of a disk, and the reserve file |
-//! | `health`, `admin` | The handle for health checks, and the messages of operators |
+//! | `health`, `range`, `admin` | The handle for health checks, what it says of an archive, and the messages of operators |
 //! | `build`, `replay_note` | The identity of the executable, and the file that says where a replay has died |
 //! | `skip_file`, `notes` | What an operator, or the previous run, has left for a start |
 
@@ -22,6 +22,7 @@ mod machine;
 pub(crate) mod notes;
 pub(crate) mod partial;
 mod random;
+mod range;
 mod reload;
 pub(crate) mod replay_note;
 pub(crate) mod skip_file;
@@ -35,6 +36,7 @@ pub(crate) use health::Probe;
 pub use health::{Health, Role, Status};
 pub(crate) use machine::MachineContext;
 pub(crate) use random::SystemRandom;
+pub use range::Range;
 pub use reload::{Reload, Reloader};
 
 /// A future that a function without type parameters has boxed. It is compiled once, in this crate, whereas an

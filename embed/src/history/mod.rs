@@ -101,11 +101,10 @@ use quorate_core::{StateError, StateMachine};
 use crate::{
     archive::{Archive, Reader},
     env::{StateDir, state_dir::Contents},
-    error::Result,
+    error::{Error, Result},
     state::{Engine, Machine, OnDisk, Plain, Service},
     tables::{TableService, Tables},
 };
-use scratch::Scratch;
 use source::{Backup, Source};
 use stopped::StoppedNode;
 
@@ -126,7 +125,7 @@ impl History {
     /// history or its replay is dropped.
     ///
     /// # Errors
-    /// [`Error::Backup`](crate::Error::Backup) if a node runs on the directory, or the data is missing or damaged.
+    /// [`Error::Backup`] if a node runs on the directory, or the data is missing or damaged.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
         let source = if path.is_dir() {
@@ -140,7 +139,7 @@ impl History {
     /// Opens an archive. Its cluster may still be running, but later uploads are not seen.
     ///
     /// # Errors
-    /// [`Error::Backup`](crate::Error::Backup) if it cannot be listed, or has several clusters and none was
+    /// [`Error::Backup`] if it cannot be listed, or has several clusters and none was
     /// [chosen](Archive::cluster).
     pub fn from_archive(archive: &Archive) -> Result<Self> {
         Ok(Self::of(Source::Archive(Reader::open(archive)?)))
@@ -195,13 +194,17 @@ impl History {
     /// Begins a replay of a state in memory. `app` is the value that [`Builder::start`](crate::Builder::start) gets.
     ///
     /// # Errors
-    /// [`Error::Backup`](crate::Error::Backup) if the history does not cover its [start](History::start_at), or cannot be
-    /// read. [`Error::Replay`](crate::Error::Replay) if this release cannot load it, or computes another state.
+    /// [`Error::Backup`] if the history does not cover its [start](History::start_at), or cannot be
+    /// read. [`Error::Replay`] if this release cannot load it, or computes another state.
+    #[expect(clippy::needless_pass_by_value, reason = "it is passed as to `Builder::start`")]
     pub fn replay<S: Service>(self, app: S) -> Result<Replay<S>> {
-        let mut machine = Machine::new(app);
-        machine.snapshots.store_hash = true;
-        machine.snapshots.enforce_hash = self.compares;
-        Replay::begin(self, None, |sinks, _| Ok(machine.connected_to(sinks)))
+        let compares = self.compares;
+        Replay::begin(self, None, |sinks, _, _| {
+            let mut machine = Machine::new(app.clone());
+            machine.snapshots.store_hash = true;
+            machine.snapshots.enforce_hash = compares;
+            Ok(machine.connected_to(sinks))
+        })
     }
 
     /// Like [`History::replay`], for [tables](crate::tables).
@@ -224,13 +227,13 @@ impl History {
         self.replay_on_disk(Contents::Database, |dir| open(dir.path()))
     }
 
-    /// **Advanced.** Like [`History::replay`], for an empty hand-written state machine. It has no steps to show, but can be
-    /// restored to any moment.
+    /// **Advanced.** Like [`History::replay`], for a hand-written state machine, of which `new` returns an empty one. It
+    /// has no steps to show, but can be restored to any moment.
     ///
     /// # Errors
     /// As [`History::replay`].
-    pub fn replay_machine<M: StateMachine>(self, machine: M) -> Result<Replay<Plain<M>>> {
-        Replay::begin(self, None, |_, _| Ok(machine))
+    pub fn replay_machine<M: StateMachine>(self, new: impl Fn() -> M) -> Result<Replay<Plain<M>>> {
+        Replay::begin(self, None, |_, _, _| Ok(new()))
     }
 
     fn replay_on_disk<E: Engine>(
@@ -238,9 +241,10 @@ impl History {
         contents: Contents,
         open: impl Fn(&Arc<dyn StateDir>) -> Result<E, StateError>,
     ) -> Result<Replay<OnDisk<E>>> {
-        let scratch = Scratch::new(contents)?;
-        let dir = scratch.state_dir();
-        Replay::begin(self, Some(scratch), |sinks, identities| scratch::open(dir, identities, &open, sinks))
+        Replay::begin(self, Some(contents), |sinks, scratch, identities| {
+            let scratch = scratch.ok_or_else(|| Error::Replay("the replay has no directory".into()))?;
+            scratch::open(scratch.state_dir(), identities, &open, sinks)
+        })
     }
 }
 

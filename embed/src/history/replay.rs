@@ -20,7 +20,7 @@ use super::{
     tape::Tape,
 };
 use crate::{
-    env::{backup_file::write_verified, partial::refuse_existing},
+    env::{backup_file::write_verified, partial::refuse_existing, state_dir::Contents},
     error::{Error, Result},
     problem::{catch, record_panic_locations},
     replica::{Replica, Runner},
@@ -64,6 +64,15 @@ pub struct Replay<S: Replicate> {
     hash_time: Duration,
 }
 
+/// The state with which a replay begins.
+struct Loaded<S: Replicate> {
+    replica: Replica<S::Machine>,
+    scratch: Option<Scratch>,
+    /// It is `None` if only the files of a state on disk can tell.
+    at: Option<Snapshot>,
+    time: Option<SystemTime>,
+}
+
 /// Where a run ends.
 #[derive(Clone, Copy)]
 enum Stop {
@@ -83,48 +92,43 @@ impl Stop {
 }
 
 impl<S: Replicate> Replay<S> {
-    /// `new` returns the state machine. For a state on disk it opens `scratch`, with files from one of the identities.
+    /// `new` returns an empty state machine. For a state on disk, which has these `contents`, it opens a scratch directory
+    /// with files from one of the identities.
     pub(super) fn begin(
         history: History,
-        scratch: Option<Scratch>,
-        new: impl FnOnce(Sinks<S>, &[Identity]) -> Result<S::Machine>,
+        contents: Option<Contents>,
+        new: impl Fn(Sinks<S>, Option<&Scratch>, &[Identity]) -> Result<S::Machine>,
     ) -> Result<Self> {
         let History { mut source, start, compares } = history;
         let start_index = match start {
             Some(moment) => source.index_of(moment)?,
             None => None,
         };
-        let base = source.base(start_index)?;
 
-        let mut identities = Vec::new();
-        if let Base::Files(dir) = &base {
-            let Some(scratch) = &scratch else {
-                return Err(Error::Replay(format!(
-                    "{} has a state on disk: use `replay_tables` or `replay_engine`",
-                    source.name()
-                )));
+        let Loaded { replica, scratch, at, time } = source.load(start_index, |base| {
+            let scratch = contents.map(Scratch::new).transpose()?;
+            let identities = copy_files(&source, &base, scratch.as_ref())?;
+            let mut replica = new_replica(compares, |sinks| new(sinks, scratch.as_ref(), &identities))?;
+
+            let (at, time) = match base {
+                Base::Empty(at) => (Some(at), None),
+                Base::Files(_) => (None, None),
+                Base::Stored { at, mut state, time } => {
+                    let restored = catch(|| replica.restore(&mut *state));
+                    let restored = restored.unwrap_or_else(|panic| Err(format!("it {panic}").into()));
+                    restored.map_err(|error| cannot_load(&source, at.last, error))?;
+                    (Some(at), time)
+                }
             };
-            scratch.copy_from(dir)?;
-            identities = source.stopped_node()?.identities();
-        }
-        let mut replica = new_replica(compares, |sinks| new(sinks, &identities))?;
+            Ok(Loaded::<S> { replica, scratch, at, time })
+        })?;
 
-        let (at, time) = match base {
-            Base::Empty(at) => (at, None),
-            Base::Files(_) => {
-                let at = source.stopped_node()?.resume_at(replica.applied())?;
-                (at, None)
-            }
-            Base::Stored { at, mut state, time } => {
-                let restored = catch(|| replica.restore(&mut *state));
-                let restored = restored.unwrap_or_else(|panic| Err(format!("it {panic}").into()));
-                restored.map_err(|error| cannot_load(&source, at.last, error))?;
-                (at, time)
-            }
+        let at = match at {
+            Some(at) => at,
+            None => source.stopped_node()?.resume_at(replica.applied())?,
         };
-
         let mut replay = Self::detached(replica, scratch, at, source.cluster());
-        replay.tape = Tape::new(Some(source.log_after(&replay.at)));
+        replay.tape = Tape::new(Some(source.log_after(&replay.at)?));
         replay.source = Some(source);
         replay.time = time;
 
@@ -586,6 +590,20 @@ pub(super) fn new_replica<S: Replicate>(
     let machine = new(sinks)?;
     let replica = Replica::new::<S>(machine, monitor).map_err(|error| Error::Replay(error.to_string()))?;
     Ok(replica.offline(compares))
+}
+
+/// Copies the files of `base`, if it has any. Returns the identities that they may have.
+fn copy_files(source: &Source, base: &Base, scratch: Option<&Scratch>) -> Result<Vec<Identity>> {
+    let Base::Files(dir) = base else { return Ok(Vec::new()) };
+    let Some(scratch) = scratch else {
+        return Err(Error::Replay(format!(
+            "{} has a state on disk: use `replay_tables` or `replay_engine`",
+            source.name()
+        )));
+    };
+
+    scratch.copy_from(dir)?;
+    Ok(source.identities())
 }
 
 fn cannot_load(source: &Source, at: LogId, error: StateError) -> Error {

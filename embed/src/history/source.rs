@@ -8,7 +8,7 @@ use std::{
 
 use quorate_core::{Snapshot, SnapshotReader as _, Source as State};
 use quorate_runtime_tokio::SnapshotSource;
-use quorate_storage_redb::{ArchiveHeader, ArchiveReader};
+use quorate_storage_redb::{ArchiveHeader, ArchiveReader, Identity};
 
 use super::{Moment, stopped::StoppedNode};
 use crate::{
@@ -93,40 +93,42 @@ impl Source {
         }
     }
 
-    /// Returns the newest state at or before `index` if there is one, and otherwise the oldest.
-    pub(super) fn base(&self, index: Option<u64>) -> Result<Base> {
+    /// Calls `load` with the newest state at or before `index` if there is one, and otherwise with the oldest. An archive
+    /// calls it again with another state if that one is damaged.
+    pub(super) fn load<T>(&self, index: Option<u64>, load: impl Fn(Base) -> Result<T>) -> Result<T> {
         match self {
-            Self::Node(node) => node.base(index),
-            Self::Backup(backup) => backup.base(),
-            Self::Archive(reader) => {
-                let index = match index {
-                    Some(index) => index,
-                    None => reader.first_index()?,
-                };
-
-                let backup = reader.backup_for(index)?;
+            Self::Node(node) => load(node.base(index)?),
+            Self::Backup(backup) => load(backup.base()?),
+            Self::Archive(reader) => reader.load(index, |backup| {
                 if !backup.is_application {
                     return Err(of_server("the archive"));
                 }
-
-                Ok(Base::Stored {
+                load(Base::Stored {
                     at: backup.snapshot.clone(),
                     time: Some(backup.time),
                     state: Box::new(backup),
                 })
-            }
+            }),
+        }
+    }
+
+    /// Returns the identities that the files of a [`Base::Files`] may have.
+    pub(super) fn identities(&self) -> Vec<Identity> {
+        match self {
+            Self::Node(node) => node.identities(),
+            Self::Backup(_) | Self::Archive(_) => Vec::new(),
         }
     }
 
     /// Returns the entries after the state at `base`.
-    pub(super) fn log_after(&self, base: &Snapshot) -> Log {
-        match self {
+    pub(super) fn log_after(&self, base: &Snapshot) -> Result<Log> {
+        Ok(match self {
             Self::Node(node) => node.log_after(base.last.index),
             Self::Backup(_) => Box::new(iter::empty()),
             Self::Archive(reader) => {
-                Box::new(reader.segments_after(base.last.index.0, Some(base.last.term.0)))
+                Box::new(reader.segments_after(base.last.index.0, Some(base.last.term.0))?)
             }
-        }
+        })
     }
 }
 

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, mem};
 use quorate_core::{Index, Membership, NodeId};
 
 use super::{
-    Change, Kind, MemberList, MembershipError, Outcome, RaftMembers, Receipt, Record, Request, SpaceReport,
-    Timeline, Update, wire::FullDisk,
+    BackupRecord, Change, Kind, MemberList, MembershipError, Outcome, RaftMembers, Receipt, Record, Request,
+    SpaceReport, Timeline, Update, wire::FullDisk,
 };
 
 /// The protocol of a list that has never been raised. It is stored as 0.
@@ -33,6 +33,7 @@ impl MemberList {
             absent: Vec::new(),
             full_disks: Vec::new(),
             timeline: None,
+            backups: None,
         }
     }
 
@@ -122,6 +123,7 @@ impl MemberList {
             Some(Change::Move(record)) => self.relocate(record)?,
             Some(Change::Space(report)) => self.note_space(*report)?,
             Some(Change::Resume(_)) => self.resume(),
+            Some(Change::Backups(record)) => self.replace_backups(record)?,
             Some(Change::Request(request)) => return self.request(request),
             Some(Change::Reject(outcome)) => {
                 let is_pending =
@@ -152,6 +154,7 @@ impl MemberList {
             absent,
             full_disks,
             timeline: _,
+            backups: _,
         } = self;
 
         let valid_member = |member: &Record| {
@@ -300,6 +303,17 @@ impl MemberList {
             self.full_disks.push(FullDisk { id, is_voter });
             self.full_disks.sort_unstable_by_key(|full| full.id);
         }
+        Ok(())
+    }
+
+    fn replace_backups(&mut self, record: &BackupRecord) -> Result<(), MembershipError> {
+        let version = self.backups.as_ref().map_or(0, |current| current.version);
+        if version.checked_add(1) != Some(record.version) {
+            return Err(MembershipError::Busy);
+        }
+
+        // The entry's buffer would otherwise stay in memory.
+        self.backups = Some(BackupRecord { inventory: record.inventory.to_vec().into(), ..*record });
         Ok(())
     }
 
@@ -465,6 +479,7 @@ mod tests {
             absent: Vec::new(),
             full_disks: Vec::new(),
             timeline: None,
+            backups: None,
             requests: 4,
             pending: Some(Request { number: 4, kind: Kind::Remove.into(), id: 3, peer_urls: vec![] }),
             outcomes: [2, 3].map(|number| Outcome { number, ..Outcome::default() }).into(),
@@ -535,6 +550,16 @@ mod tests {
 
         list.adopt(&RaftMembers { index: 11, voters: vec![1], learners: vec![], next_id: 5 });
         assert!(!list.has_full_disk(3) && list.is_valid());
+    }
+
+    #[test]
+    fn only_one_of_two_changes_to_a_record_of_backups_is_applied() {
+        let record = |version| update(3, Change::Backups(BackupRecord { version, inventory: "x".into() }));
+        let mut list = valid();
+        assert_eq!(
+            [2, 1, 1, 2].map(|version| list.apply(&record(version)).is_ok()),
+            [false, true, false, true]
+        );
     }
 
     #[test]

@@ -26,7 +26,8 @@ pub use error::MembershipError;
 pub use list::host_ports;
 pub use timeline::{Beginning, MARGIN, Timeline};
 pub use wire::{
-    Change, Kind, MemberList, Outcome, RaftMembers, Receipt, Record, Request, SpaceReport, Update,
+    BackupRecord, Change, Kind, MemberList, Outcome, RaftMembers, Receipt, Record, Request, SpaceReport,
+    Update,
 };
 
 /// A state machine that contains a [`MemberList`].

@@ -2,6 +2,8 @@
 //!
 //! Later releases may add fields, so build these types with `..Default::default()`.
 
+use bytes::Bytes;
+
 use super::{Beginning, Timeline};
 
 /// The members of a cluster, with the pending membership request.
@@ -45,6 +47,19 @@ pub struct MemberList {
     /// The cluster's [timeline](MemberList::timeline), unless that is the first of its lineage.
     #[prost(message, optional, tag = "13")]
     pub(crate) timeline: Option<Timeline>,
+    #[prost(message, optional, tag = "14")]
+    pub(crate) backups: Option<BackupRecord>,
+}
+
+/// What the cluster's archive and its backup directories should hold (decision 63).
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct BackupRecord {
+    /// Counts the changes. An update is rejected unless it has the next number.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// The list does not decode it.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub inventory: Bytes,
 }
 
 /// A member whose disk is full, apart from its reserve.
@@ -106,7 +121,7 @@ pub struct Update {
     #[prost(uint64, tag = "2")]
     pub term: u64,
     /// The change, or `None` if this release does not know it.
-    #[prost(oneof = "Change", tags = "3, 4, 5, 6, 7, 8, 9, 11, 13")]
+    #[prost(oneof = "Change", tags = "3, 4, 5, 6, 7, 8, 9, 11, 13, 14")]
     pub change: Option<Change>,
     /// The [oldest protocol](super::Registry::OLDEST_PROTOCOL) of the proposer's release.
     #[prost(uint32, tag = "10")]
@@ -147,6 +162,9 @@ pub enum Change {
     /// Ends the [pause](Timeline::is_paused) of the timeline.
     #[prost(bool, tag = "13")]
     Resume(bool),
+    /// Replaces the record of the backups.
+    #[prost(message, tag = "14")]
+    Backups(BackupRecord),
 }
 
 /// A committed Raft membership.

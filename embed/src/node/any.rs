@@ -268,6 +268,10 @@ impl AnyNode {
         Box::pin(self.explained(self.shared.operations.resume()))
     }
 
+    pub(super) fn reset_backups(&self) -> BoxedFuture<'_, Result<()>> {
+        Box::pin(self.explained(self.shared.operations.reset_backups()))
+    }
+
     pub(super) fn reset_clock(&self) -> BoxedFuture<'_, Result<()>> {
         Box::pin(self.explained(self.shared.reset_clock()))
     }

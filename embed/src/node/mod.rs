@@ -328,6 +328,16 @@ impl<S: Replicate> Node<S> {
         self.any().resume().await
     }
 
+    /// Forgets what the [archive](crate::Builder::archive) and the [backup directories](crate::Builder::backups) have held.
+    /// Until then, nothing is written to a location that has none of it, because that is probably not mounted or mistyped.
+    /// Call this after a move to an empty location. It deletes nothing. `quorate cluster reset-backups` does the same.
+    ///
+    /// # Errors
+    /// As [`Node::propose`]. It is safe to repeat the call.
+    pub async fn reset_backups(&self) -> Result<()> {
+        self.any().reset_backups().await
+    }
+
     /// Writes a backup to `file`, with every command that any node acknowledged before this call, and all pending
     /// timers. The node goes on serving meanwhile. See [`Builder::restore`](crate::Builder::restore).
     ///

@@ -144,6 +144,33 @@ async fn scheduled_backups_rotate_and_report_failures() {
 }
 
 #[tokio::test]
+async fn no_backup_is_written_to_an_empty_mount_point() {
+    let root = tempfile::tempdir().unwrap();
+    let [data, dir, volume] = ["data", "backups", "volume"].map(|name| root.path().join(name));
+    let builder = || quorate::builder(&data).backups(&dir, Duration::from_secs(1), 2);
+    let all = || fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path());
+    let backups = || Vec::from_iter(all().filter(|file| file.extension().unwrap() == "backup"));
+
+    // Backups that are merely deleted do not end the schedule.
+    let node = start(builder()).await.unwrap();
+    until(async || !backups().is_empty()).await;
+    backups().iter().for_each(|file| _ = fs::remove_file(file));
+    until(async || !backups().is_empty()).await;
+
+    fs::rename(&dir, &volume).unwrap();
+    fs::create_dir(&dir).unwrap();
+    until(async || node.status().await.problem.is_some_and(|why| why.contains("Mount its volume"))).await;
+    node.shutdown().await;
+
+    let node = start(builder()).await.unwrap();
+    until(async || node.status().await.problem.is_some_and(|why| why.contains("Mount its volume"))).await;
+    assert_eq!(all().count(), 0);
+
+    node.reset_backups().await.unwrap();
+    until(async || !backups().is_empty() && node.status().await.problem.is_none()).await;
+}
+
+#[tokio::test]
 async fn a_node_restarts_without_its_backup_directory_and_reports_the_overdue_backup() {
     let root = tempfile::tempdir().unwrap();
     let data = root.path().join("data");

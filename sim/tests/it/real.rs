@@ -155,6 +155,8 @@ fn archives_are_reproducible_and_reach_their_paths() {
         "times resolved",
         "calls of the bucket failed",
         "objects pruned",
+        "objects lost or truncated",
+        "restorable ranges checked",
         "commands that panicked",
     ];
     check_workload("archive", Options::new(0), 4, counts);

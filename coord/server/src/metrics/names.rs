@@ -66,7 +66,7 @@ metrics! {
     ARCHIVE_LAG = "quorate_archive_lag_seconds", Gauge, Seconds, ["node"],
         "On the leader, the age of the oldest entry that is not in --archive.";
     ARCHIVE_FAILING = "quorate_archive_failing", Gauge, Count, ["node"],
-        "1 if --archive cannot be written or is behind, or has lost entries within ten minutes.";
+        "1 if --archive cannot be written or is behind, or has lost objects within a day.";
 
     // Client requests, under the standard gRPC server names that etcd also uses.
     GRPC_STARTED = "grpc_server_started_total", Counter, Count, ["grpc_type", "grpc_service", "grpc_method"],

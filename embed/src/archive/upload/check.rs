@@ -1,166 +1,220 @@
-//! Finds out where the archive ends, and whether its latest entries can be restored.
+//! Finds out whether the location is the cluster's archive, and where that ends.
+//!
+//! A check lists the manifests, and the segments since the previous check. So its cost does not grow with the archive.
 
-use super::{StoredBackup, Uploader};
+use super::Uploader;
 use crate::archive::{
+    Extent,
     catalog::Catalog,
-    names::{self, SegmentName},
+    inventory::{Inventory, Position},
+    names::{Kind, SegmentName},
+    objects::Found,
 };
 
 /// A follower reports entries that the archive lacks after this many intervals.
 const INTERVALS_OF_GRACE: u32 = 12;
 
-/// The end of the archive.
+const TO_BEGIN_ANEW: &str = "To begin a new archive instead, run `quorate cluster reset-backups`";
+
+/// The manifests, and the end of the log.
 pub(super) struct End {
-    /// The segment that ends last.
-    pub(super) segment: Option<SegmentName>,
-    /// The entry after which the segments go on, or `None` if the archive is empty.
-    pub(super) index: Option<u64>,
-    /// The last entry that any object includes.
-    pub(super) newest: u64,
+    /// It has no truncated segment.
+    pub(super) catalog: Catalog,
+    /// The sizes of the manifests are compared too.
+    pub(super) manifests: Vec<Found>,
+    /// The segments are listed from here. It is `None` if the archive is empty.
+    pub(super) start: Option<Position>,
     /// The segments that this node has neither seen before nor uploaded.
     pub(super) unknown: Vec<SegmentName>,
-    /// The last entry that can be restored from the newest full backup.
-    restorable: Option<u64>,
-    has_other_keys: bool,
+}
+
+impl End {
+    /// Returns the segment that ends last.
+    pub(super) fn segment(&self) -> Option<SegmentName> {
+        self.catalog.segments.keys().max_by_key(|segment| segment.last).copied()
+    }
+
+    /// Returns the entry after which the segments go on.
+    pub(super) fn index(&self) -> Option<u64> {
+        self.segment().map(|segment| segment.last).max(self.start.map(|start| start.index))
+    }
 }
 
 impl Uploader {
-    /// Lists the end of the archive, and records what it finds. Objects with an unknown key count as missing.
-    pub(super) async fn check(&self) -> Result<End, String> {
-        if !self.state().is_prepared {
-            self.objects.prepare().await?;
-            self.state().is_prepared = true;
-        }
-        let uploaded_before = self.state().uploaded;
-
-        let mut catalog = Catalog::default();
-        let mut has_other_keys =
-            self.list_into(&mut catalog, &names::folder(self.cluster, "full"), None).await?;
-
-        let mut newest_first = catalog.manifests.keys().rev().copied();
-        let newest = newest_first.next();
-        let previous = newest_first.next();
-        if let Some(id) = newest {
-            self.list_into(&mut catalog, &names::parts_folder(self.cluster, id), None).await?;
-        }
-
-        // A leader may have died after its full backup, before the segments had got that far. If none reaches the newest
-        // backup, list them from the previous one.
-        let mut from = 0;
-        for id in [newest, previous] {
-            from = id.map_or(0, |id| id.index);
-            let after = names::log_from(self.cluster, from);
-            has_other_keys |=
-                self.list_into(&mut catalog, &names::folder(self.cluster, "log"), Some(&after)).await?;
-            if !catalog.segments.is_empty() || id.is_none() {
-                break;
-            }
-        }
-
-        let segment = catalog.segments.keys().max_by_key(|segment| segment.last).copied();
-        let index = match segment {
-            Some(segment) => Some(segment.last),
-            None => newest.map(|id| if from > 0 { from } else { id.index }),
-        };
-
-        let backup = newest.filter(|id| catalog.missing_part(*id).is_none());
-        let after_backup = backup.map(|id| catalog.segments_after(id.index)).unwrap_or_default();
-        let restorable = after_backup.last().map(|segment| segment.last).or(backup.map(|id| id.index));
-
-        // Objects that were there before may have been deleted since.
-        let last = uploaded_before.max(index.unwrap_or_default());
-        let mut state = self.state();
-        state.backup = backup.map(|id| StoredBackup { id, bytes: catalog.bytes_of(id) });
-        state.log_bytes = after_backup.iter().map(|segment| catalog.segments[segment]).sum();
-
-        let is_last_restorable = restorable.is_some_and(|restorable| restorable >= last);
-        if !is_last_restorable {
-            state.backup_needed_at = state.backup_needed_at.max(catalog.start_of_stretch(last));
-        }
-
-        let newest = catalog.last_index().unwrap_or_default();
-        let unknown = catalog.segments.keys().filter(|name| !state.known.contains(name)).copied().collect();
-        state.known = catalog.segments.into_keys().collect();
-        Ok(End { segment, index, newest, unknown, restorable, has_other_keys })
+    /// Lets the leader audit the archive, and a follower notice that the leader writes elsewhere or not at all.
+    ///
+    /// Returns `None` without a quorum, which the status reports.
+    pub(super) async fn check_periodically(&self) -> Option<Result<(), String>> {
+        let inventory = self.inventory.read().await.ok()?;
+        Some(match self.may_write() {
+            true => self.check_as_writer(&inventory).await,
+            false => self.check_as_observer(&inventory).await,
+        })
     }
 
-    /// Adds the objects of `folder` to `catalog`. Returns whether it has left out any whose key this node lacks.
-    async fn list_into(
-        &self,
-        catalog: &mut Catalog,
-        folder: &str,
-        after: Option<&str>,
-    ) -> Result<bool, String> {
-        let objects = self.objects.list(folder, after).await?;
-        let (readable, others): (Vec<_>, Vec<_>) =
-            objects.into_iter().partition(|it| self.objects.has_key(it.name.key()));
-        catalog.extend(readable);
-        Ok(!others.is_empty())
-    }
-
-    /// Notes what a check on the leader has found missing. The next full backup repairs it.
-    pub(super) fn note_losses(&self, end: &End, uploaded_before: u64, had_backup: bool) {
-        let location = self.objects.location();
-        let lacks_key = end.restorable.is_none() && end.has_other_keys;
-        let has_lost_objects = had_backup && end.restorable < Some(uploaded_before);
-
-        if lacks_key {
-            self.note(format!("{location} has objects that are encrypted with a key that this node lacks"));
-        } else if has_lost_objects {
-            self.note(format!("objects have disappeared from {location}"));
-        }
-    }
-
-    /// Lets the leader notice deleted objects, and a follower that the leader writes elsewhere or not at all.
-    pub(super) async fn check_periodically(&self) -> Result<(), String> {
-        if self.may_write() { self.check_as_writer().await } else { self.check_as_observer().await }
-    }
-
-    async fn check_as_writer(&self) -> Result<(), String> {
+    async fn check_as_writer(&self, inventory: &Inventory) -> Result<(), String> {
         self.clock.refresh().await;
-        let uploaded_before = self.state().uploaded;
-        let had_backup = !self.state().lacks_backup();
-        let end = self.check().await?;
+        let uploaded_before = self.state().end.index;
+        let end = self.list_end(inventory).await?;
 
-        // Without a quorum, which the status reports, nothing can be compared.
-        let has_quorum = self.raft.read(|_| ()).await.is_ok();
-        if has_quorum {
-            self.compare_end(&end).await?;
-            self.compare_others(&end).await?;
+        // The comparison needs a read after the listing.
+        if self.raft.read(|_| ()).await.is_err() {
+            return Ok(());
         }
 
-        self.note_losses(&end, uploaded_before, had_backup);
-        Ok(())
+        self.compare_end(&end).await?;
+        self.compare_others(&end).await?;
+        self.record_losses(inventory, &end, uploaded_before).await?;
+        self.audit().await
     }
 
-    /// The check of a follower, or of a leader that has not taken over or has found a fork.
-    async fn check_as_observer(&self) -> Result<(), String> {
-        let end = self.check().await?;
+    /// The check of a follower, or of a leader that has not taken over or may not write.
+    async fn check_as_observer(&self, inventory: &Inventory) -> Result<(), String> {
+        let end = self.list_end(inventory).await?;
 
         // A follower must know of a fork before it leads, when its log may no longer show it. A new leader makes this
         // comparison in `take_over`.
         let is_taking_over = self.term_as_leader().is_some() && self.refuse_fork().is_ok();
-        if !is_taking_over {
-            let has_quorum = self.raft.read(|_| ()).await.is_ok();
-            if has_quorum {
-                self.compare_end(&end).await?;
-            }
+        if !is_taking_over && self.raft.read(|_| ()).await.is_ok() {
+            self.compare_end(&end).await?;
         }
         self.refuse_fork()?;
 
         // A leader reports its own lag, in `progress`.
-        let restorable = end.restorable.unwrap_or_default();
-        let is_up_to_date = self.times.age_after(restorable) <= self.interval * INTERVALS_OF_GRACE;
-        if is_up_to_date || self.term_as_leader().is_some() {
-            self.times.forget_through(restorable);
+        if self.state().in_charge_since.is_some() || self.term_as_leader().is_some() {
             return Ok(());
         }
 
+        let inventory = self.inventory.known();
+        let reached = inventory.follow(&end.catalog, end.start.unwrap_or_default());
+        self.note_listed(&end, reached);
+
         let location = self.objects.location();
-        Err(match end.restorable {
-            Some(index) => format!("this node can restore nothing after index {index} from {location}"),
-            None if end.has_other_keys => format!("{location} is encrypted with a key that this node lacks"),
-            None => format!("{location} has no full backup of this cluster"),
-        })
+        if let Some(segment) = end.segment().filter(|segment| !self.objects.has_key(segment.key)) {
+            return Err(self.lacks_key(segment.key));
+        }
+
+        let restorable = inventory.newest().map(|newest| inventory.reach(newest, reached).index.max(newest));
+        let is_up_to_date =
+            self.times.age_after(restorable.unwrap_or_default()) <= self.interval * INTERVALS_OF_GRACE;
+        match restorable {
+            _ if is_up_to_date => {
+                self.times.forget_through(restorable.unwrap_or_default());
+                Ok(())
+            }
+            Some(index) => Err(format!("this node can restore nothing after index {index} from {location}")),
+            None => Err(format!("{location} has no full backup of this cluster")),
+        }
+    }
+
+    /// `inventory` must have been read before, so that the listing has all that it names.
+    pub(super) async fn list_end(&self, inventory: &Inventory) -> Result<End, String> {
+        self.prepare(inventory).await?;
+        let manifests = self.list(Kind::Manifests, inventory.pruned_to, Extent::All).await?;
+        let mut catalog = Catalog::default();
+        catalog.extend(manifests.iter().copied());
+        self.check_identity(inventory, &catalog).await?;
+
+        let start = self.start_of_listing(inventory, &catalog);
+        catalog.extend(self.list(Kind::Segments, start.index, Extent::All).await?);
+        let catalog = catalog.intact();
+
+        // Without a start, the log is known to be whole only from the first thing that the archive has.
+        let first_segment = catalog.segments.keys().next().map(|segment| segment.first - 1);
+        let first = first_segment.or_else(|| catalog.last_index()).map(Position::at);
+        let start = if start.index > 0 { Some(start) } else { first };
+
+        let state = self.state();
+        let unknown = catalog.segments.keys().filter(|name| !state.known.contains(name)).copied().collect();
+        Ok(End { catalog, manifests, start, unknown })
+    }
+
+    /// Objects go only below the cluster's folder, so a follower must not create one beside the leader's.
+    async fn prepare(&self, inventory: &Inventory) -> Result<(), String> {
+        if !inventory.location.is_empty() {
+            return Ok(());
+        }
+        self.objects.prepare(self.term_as_leader().map(|_| self.cluster)).await
+    }
+
+    fn start_of_listing(&self, inventory: &Inventory, manifests: &Catalog) -> Position {
+        let state = self.state();
+        match inventory.newest() {
+            Some(newest) => Position { index: newest.max(state.listed.index), ..state.listed },
+            None if state.has_taken_over => state.listed,
+            // A leader may have died after its full backup, before the segments had got that far.
+            None => Position::at(manifests.manifests.keys().nth_back(1).map_or(0, |id| id.index)),
+        }
+    }
+
+    /// Notes that the log is whole up to `reached`, apart from the inventory's gaps. The next listing begins there.
+    pub(super) fn note_listed(&self, end: &End, reached: Position) {
+        let newest = self.inventory.known().newest().unwrap_or_default();
+        let mut state = self.state();
+        let newest = newest.max(state.log_from);
+        state.count_log_from(newest);
+        for name in end.unknown.iter().filter(|name| name.last > newest) {
+            state.log_bytes += end.catalog.segments[name];
+        }
+        state.known.extend(&end.unknown);
+        state.known.retain(|name| name.last >= reached.index);
+
+        state.listed = reached;
+        if !state.has_taken_over {
+            state.end = reached;
+        }
+    }
+
+    /// Fails if the location has nothing of what the cluster has archived. It is then not mounted, or is another one.
+    ///
+    /// Also fails if this node lacks the archive's key. The operator may have no copy of the one that it has.
+    async fn check_identity(&self, inventory: &Inventory, manifests: &Catalog) -> Result<(), String> {
+        let is_own = inventory.location.is_empty()
+            || manifests.manifests.keys().any(|id| inventory.has(*id))
+            || !self
+                .list(Kind::Segments, inventory.oldest().unwrap_or_default(), Extent::Page)
+                .await?
+                .is_empty();
+
+        let location = self.objects.location();
+        let other_key =
+            inventory.backups.last().map(|it| it.id.key).filter(|key| !self.objects.has_key(*key));
+        let verdict = if !is_own {
+            let subject = if location == inventory.location { "it" } else { &inventory.location };
+            Err(format!(
+                "{location} has none of the objects that this cluster has archived to {subject}, so this node uploads \
+                 nothing. Mount its volume, or correct the location. {TO_BEGIN_ANEW}"
+            ))
+        } else if let Some(key) = other_key {
+            Err(format!("{}, so it uploads nothing. Add that key. {TO_BEGIN_ANEW}", self.lacks_key(key)))
+        } else {
+            Ok(())
+        };
+
+        self.state().identity = Some(verdict.clone());
+        verdict
+    }
+
+    /// A volume may go during a check, and a later listing then shows nothing.
+    pub(super) async fn check_identity_again(&self) -> Result<(), String> {
+        let inventory = self.inventory.known();
+        self.prepare(&inventory).await?;
+
+        let mut manifests = Catalog::default();
+        manifests.extend(self.list(Kind::Manifests, inventory.pruned_to, Extent::All).await?);
+        self.check_identity(&inventory, &manifests).await
+    }
+
+    /// Repeats the last verdict on the location.
+    pub(super) fn refuse_other_location(&self) -> Result<(), String> {
+        self.state().identity.clone().unwrap_or(Ok(()))
+    }
+
+    fn lacks_key(&self, key: u32) -> String {
+        format!("{} is encrypted with a key that this node lacks (id {key:08x})", self.objects.location())
+    }
+
+    pub(super) async fn list(&self, kind: Kind, index: u64, extent: Extent) -> Result<Vec<Found>, String> {
+        self.objects.list(self.cluster, kind, index, extent).await
     }
 }

@@ -14,6 +14,7 @@ use crate::{
     archive::{
         Segment,
         format::Fingerprint,
+        inventory::Gap,
         names::{Name, SegmentName},
         objects::ReadError,
     },
@@ -27,16 +28,14 @@ impl Uploader {
     /// Checks that the archive's end is in this node's log. The node must have made a read since the listing, so that it
     /// knows every entry that a leader can have uploaded.
     pub(super) async fn compare_end(&self, end: &End) -> Result<(), String> {
-        if end.index.is_none() {
-            return self.set_forked(false).await;
-        }
+        let Some(newest) = end.catalog.last_index() else { return self.set_forked(false).await };
 
-        let is_ahead = end.newest > self.raft.progress().borrow().commit.0;
+        let is_ahead = newest > self.raft.progress().borrow().commit.0;
         if is_ahead || self.has_stored_verdict().await {
             return self.set_forked(true).await;
         }
 
-        if let Some(name) = end.segment {
+        if let Some(name) = end.segment() {
             let is_foreign = self.is_foreign(name).await?;
             if is_foreign {
                 return self.set_forked(true).await;
@@ -49,17 +48,17 @@ impl Uploader {
     /// Checks the segments that others have uploaded while this node was in charge. A deposed leader's do no harm.
     pub(super) async fn compare_others(&self, end: &End) -> Result<(), String> {
         // The last segment is left to `compare_end`.
-        for name in end.unknown.iter().filter(|name| Some(**name) != end.segment) {
+        for name in end.unknown.iter().filter(|name| Some(**name) != end.segment()) {
             let is_foreign = self.is_foreign(*name).await?;
             if is_foreign {
-                self.note(format!(
+                let what = format!(
                     "a copy of this cluster has written to {}, so the moments from index {} to now cannot be restored. Give \
                      the copy another location",
                     self.objects.location(),
                     name.first
-                ));
-                self.require_backup(end.newest);
-                break;
+                );
+                let last = end.catalog.last_index().unwrap_or(name.last);
+                return self.record_gap(Gap { after: self.position_before(name.first), last }, &what).await;
             }
         }
 
@@ -74,7 +73,8 @@ impl Uploader {
 
         Err(format!(
             "nothing is uploaded, because {} has entries that this cluster lacks. Either this cluster is a copy or was \
-             rolled back, or a copy of it writes there. Give it another location",
+             rolled back, or a copy of it writes there. Give it another location, and run `quorate cluster \
+             reset-backups` for it",
             self.objects.location()
         ))
     }
@@ -89,7 +89,7 @@ impl Uploader {
 
     /// Returns whether a segment ends with another entry than this node has there.
     async fn is_foreign(&self, name: SegmentName) -> Result<bool, String> {
-        if self.state().compared == Some(name) {
+        if self.state().compared == Some(name) || !self.objects.has_key(name.key) {
             return Ok(false);
         }
 
@@ -105,8 +105,8 @@ impl Uploader {
             Err(ReadError::Unavailable(why)) => return Err(why),
             // No restore can pass this segment, so the later entries need a new full backup.
             Err(ReadError::Unusable(why)) => {
-                self.note(why);
-                self.require_backup(name.last);
+                self.record_gap(Gap { after: self.position_before(name.first), last: name.last }, &why)
+                    .await?;
             }
         }
 

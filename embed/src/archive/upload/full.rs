@@ -12,10 +12,11 @@ use tokio::{
 };
 use tracing::info;
 
-use super::{Host, State, StoredBackup, Uploader};
+use super::{Host, Uploader, enroll::Uploaded};
 use crate::{
     archive::{
         format::Manifest,
+        inventory::Backup,
         names::{BackupId, Name, micros},
     },
     env::backup_file::blocking,
@@ -26,8 +27,8 @@ use crate::{
 const PART_BYTES: usize = 4 << 20;
 const SIMULATED_PART_BYTES: usize = 4 << 10;
 
-/// How often the upload of one object is tried before the backup is given up.
-const ATTEMPTS: u32 = 5;
+/// How often the transfer of one object is tried before the backup is given up.
+pub(super) const ATTEMPTS: u32 = 5;
 
 /// A log that has outgrown the last backup causes a new one, but only from this size and after this many intervals.
 const MIN_LOG_BYTES: u64 = 64 << 20;
@@ -35,18 +36,12 @@ const MIN_INTERVALS_BETWEEN: u32 = 120;
 
 const SPACE_POLL: Duration = Duration::from_millis(200);
 
-impl State {
-    /// Returns whether the latest entries cannot be restored without a new full backup.
-    pub(super) fn lacks_backup(&self) -> bool {
-        self.backup.is_none_or(|backup| backup.id.index < self.backup_needed_at)
-    }
-}
-
 /// What has been sent of a backup.
 #[derive(Default)]
 struct Sent {
     /// Includes a part whose upload has failed, which may have arrived.
     parts: u64,
+    /// The size of their objects.
     bytes: u64,
     is_application: bool,
 }
@@ -58,44 +53,65 @@ impl Uploader {
         self.changed.notify_one();
     }
 
+    /// Returns whether the latest entries cannot be restored without a new full backup.
+    pub(super) fn lacks_backup(&self) -> bool {
+        self.latest_backup().is_err()
+    }
+
+    /// Returns the full backup from which the latest entries can be restored, or else the lowest index that one needs.
+    fn latest_backup(&self) -> Result<Backup, u64> {
+        let inventory = self.inventory.known();
+        let state = self.state();
+        let needed_at = inventory.gaps.last().map_or(0, |gap| gap.last).max(state.backup_needed_at);
+
+        let listed = inventory.backups.last();
+        let newest = state.uploaded.iter().map(|it| &it.backup).chain(listed).max_by_key(|backup| backup.id);
+        newest.copied().filter(|backup| backup.id.index >= needed_at).ok_or(needed_at)
+    }
+
     /// Returns the lowest index of the full backup that is due, if one is.
     pub(super) fn due_backup(&self, host: &dyn Host) -> Option<u64> {
+        let inventory = self.inventory.known();
         let replaced_at = host.replaced_at();
+        {
+            // Later releases need not be able to replay a migration, and no release can replay an operator's choice.
+            let mut state = self.state();
+            state.backup_needed_at = state.backup_needed_at.max(replaced_at);
+
+            // Without a backup in the inventory, nothing is known about the log so far.
+            if inventory.backups.is_empty() && state.uploaded.is_empty() {
+                state.backup_needed_at = state.backup_needed_at.max(state.end.index);
+            }
+        }
+
+        let latest = self.latest_backup();
         let mut state = self.state();
-
-        // Later releases need not be able to replay a migration, and no release can replay an operator's choice.
-        state.backup_needed_at = state.backup_needed_at.max(replaced_at);
-
-        let Some(StoredBackup { id: last, bytes }) = state.backup.filter(|_| !state.lacks_backup()) else {
-            state.lacks_backup_since.get_or_insert_with(Instant::now);
-            return Some(state.backup_needed_at);
+        let Backup { id: last, bytes, .. } = match latest {
+            Ok(backup) => backup,
+            Err(needed_at) => {
+                state.lacks_backup_since.get_or_insert_with(Instant::now);
+                return Some(needed_at);
+            }
         };
         state.lacks_backup_since = None;
+        state.count_log_from(last.index);
 
         // The difference is absolute, because a backup that is dated in the future would otherwise put off all others.
-        let now = self.clock.now(None).unwrap_or_else(|| self.clock.own());
-        let age = now.abs_diff(Duration::from_micros(last.time));
+        let age = self.approximate_time().abs_diff(Duration::from_micros(last.time));
 
-        let has_new_entries = state.uploaded > last.index;
+        let has_new_entries = state.end.index > last.index;
         let is_old = age >= self.backup_period();
         let is_outgrown =
             state.log_bytes >= bytes.max(MIN_LOG_BYTES) && age >= self.interval * MIN_INTERVALS_BETWEEN;
-        let is_outdated = is_old || is_outgrown;
-        let is_due = has_new_entries && is_outdated;
+        let is_due = has_new_entries && (is_old || is_outgrown) && state.uploaded.is_empty();
 
         // A snapshot that the node has anyway will do, if it saves half of the replay.
-        is_due.then(|| last.index + (state.uploaded - last.index).div_ceil(2))
+        is_due.then(|| last.index + (state.end.index - last.index).div_ceil(2))
     }
 
     pub(super) async fn back_up(&self, least: u64, host: &dyn Host) -> Result<(), String> {
         let (snapshot, state) = self.raft.state_for_backup(Index(least)).await.map_err(failed)?;
-        let stored = self.send_backup(&snapshot, state, host).await?;
-
-        let mut state = self.state();
-        state.backup = Some(stored);
-        state.log_bytes = 0;
-        self.changed.notify_one();
-        Ok(())
+        self.send_backup(&snapshot, state, host).await
     }
 
     /// Adds the backup in `file`, which is of this cluster. A later release may be unable to replay the log up to it.
@@ -127,7 +143,7 @@ impl Uploader {
         snapshot: &Snapshot,
         state: Box<dyn Frozen>,
         host: &dyn Host,
-    ) -> Result<StoredBackup, String> {
+    ) -> Result<(), String> {
         let now = self.now().await.ok_or_else(|| failed(self.clock.problem()))?;
         let id = BackupId {
             index: snapshot.last.index.0,
@@ -143,9 +159,7 @@ impl Uploader {
             () = until_space_runs_out(host) => Err("the upload is so slow that this node's disk would fill".to_owned()),
         };
         if let Err(why) = result {
-            // Parts that cannot be deleted now are pruned with the segments of their time.
-            let parts: Vec<Name> = (0..sent.parts).map(|number| Name::Part(id, number)).collect();
-            let _remain = self.objects.delete(self.cluster, &parts).await;
+            self.delete_parts(id, sent.parts).await;
             return Err(failed(why));
         }
 
@@ -154,9 +168,20 @@ impl Uploader {
 
         // After a failure the manifest may still arrive, so the parts stay.
         let manifest = Manifest::new(snapshot, sent.is_application).encode_to_vec();
-        self.send(Name::Manifest(id, sent.parts), manifest.into()).await.map_err(failed)?;
+        let manifest_bytes =
+            self.send(Name::Manifest(id, sent.parts), manifest.into()).await.map_err(failed)?;
         info!(node = %self.raft.id(), index = id.index, bytes = sent.bytes, "uploaded a full backup");
-        Ok(StoredBackup { id, bytes: sent.bytes })
+
+        let backup = Backup { id, parts: sent.parts, bytes: sent.bytes, manifest_bytes };
+        self.state().uploaded.push_back(Uploaded { backup, is_read_back: false });
+        self.changed.notify_one();
+        Ok(())
+    }
+
+    /// Parts that cannot be deleted now are pruned with the segments of their time.
+    pub(super) async fn delete_parts(&self, id: BackupId, parts: u64) {
+        let names: Vec<Name> = (0..parts).map(|number| Name::Part(id, number)).collect();
+        let _remain = self.objects.delete(self.cluster, &names).await;
     }
 
     async fn send_parts(&self, id: BackupId, state: Box<dyn Frozen>, sent: &mut Sent) -> Result<(), String> {
@@ -182,10 +207,8 @@ impl Uploader {
                 if number == 0 {
                     sent.is_application = part.starts_with(SNAPSHOT_MAGIC);
                 }
-                sent.bytes += part.len() as u64;
                 sent.parts += 1;
-
-                self.send(Name::Part(id, number), part).await?;
+                sent.bytes += self.send(Name::Part(id, number), part).await?;
             }
             Ok(())
         };
@@ -193,18 +216,19 @@ impl Uploader {
         tokio::try_join!(biased; upload, write).map(drop)
     }
 
-    async fn send(&self, name: Name, contents: Bytes) -> Result<(), String> {
+    /// Returns the size of the object.
+    async fn send(&self, name: Name, contents: Bytes) -> Result<u64, String> {
         let object = self.objects.seal(self.cluster, name, vec![contents]).await?;
 
-        for attempt in 1..ATTEMPTS {
-            let is_stored = self.objects.put(self.cluster, name, object.clone()).await.is_ok();
-            if is_stored {
-                return Ok(());
+        let mut failures = 0;
+        while let Err(why) = self.objects.put(self.cluster, name, object.clone(), failures).await {
+            failures += 1;
+            if failures == ATTEMPTS {
+                return Err(why);
             }
-            sleep(self.interval * attempt / 10).await;
+            sleep(self.interval * failures / 10).await;
         }
-
-        self.objects.put(self.cluster, name, object).await
+        Ok(object.len() as u64)
     }
 }
 

@@ -1,7 +1,8 @@
 //! Uploads the new log entries while this node leads.
 
-use std::{future::pending, time::Duration};
+use std::{fmt::Display, future::pending, time::Duration};
 
+use bytes::Bytes;
 use quorate_core::{Index, RoleKind, Run};
 use quorate_runtime_tokio::{Feed, FeedError, FeedItem};
 use tokio::time::{Instant, sleep};
@@ -11,6 +12,7 @@ use crate::{
     archive::{
         Segment,
         format::Fingerprint,
+        inventory::{Gap, Position},
         names::{Name, SegmentName},
     },
     formation::Estimate,
@@ -42,7 +44,7 @@ impl Uploader {
             self.until_leading(true).await;
             self.state().in_charge_since = Some(Instant::now());
 
-            if let Some(cursor) = self.retry(|| self.take_over()).await {
+            if let Some(cursor) = self.retry(|_| self.take_over()).await {
                 self.upload_from(cursor, host).await;
             }
 
@@ -54,17 +56,19 @@ impl Uploader {
         }
     }
 
-    /// Repeats `attempt` until it succeeds, or fails while this node does not lead.
-    async fn retry<T, F: Future<Output = Result<T, String>>>(&self, attempt: impl Fn() -> F) -> Option<T> {
+    /// Repeats `attempt` until it succeeds, or fails while this node does not lead. It gets the number of failures so far.
+    async fn retry<T, F: Future<Output = Result<T, String>>>(&self, attempt: impl Fn(u32) -> F) -> Option<T> {
         let mut pause = self.interval / 16;
+        let mut failures = 0;
         loop {
-            let result = self.report(Job::Log, attempt().await);
+            let result = self.report(Job::Log, attempt(failures).await);
             if result.is_some() || self.term_as_leader().is_none() {
                 return result;
             }
 
             sleep(pause).await;
             pause = (pause * 2).min(self.interval * 2);
+            failures = failures.saturating_add(1);
         }
     }
 
@@ -78,24 +82,27 @@ impl Uploader {
     // ---- taking over ----
 
     async fn take_over(&self) -> Result<Cursor, String> {
-        let end = self.check().await?;
+        let unconfirmed = |error: &dyn Display| format!("can't confirm this node's leadership: {error}");
+        let inventory = self.inventory.read().await.map_err(|error| unconfirmed(&error))?;
+        let end = self.list_end(&inventory).await?;
 
         // The comparison needs a read after the listing.
-        let read = self.raft.read(|_| ()).await;
-        read.map_err(|error| format!("can't confirm this node's leadership: {error}"))?;
+        self.raft.read(|_| ()).await.map_err(|error| unconfirmed(&error))?;
         self.compare_end(&end).await?;
+        self.record_losses(&inventory, &end, 0).await?;
 
         // An empty archive begins at the commit index, with a full backup.
-        let index = end.index.unwrap_or_else(|| self.raft.progress().borrow().commit.0);
+        let start = match end.start {
+            Some(start) => self.inventory.known().follow(&end.catalog, start),
+            None => Position::at(self.raft.progress().borrow().commit.0),
+        };
+        let index = end.index().unwrap_or_default().max(start.index);
         let previous = self.own_entry(index).await.map_err(|error| error.to_string())?;
-        self.note_losses(&end, 0, false);
 
         let mut state = self.state();
-        state.uploaded = index;
+        state.end = Position { index, ..start };
+        state.listed = state.end;
         state.has_taken_over = true;
-        if end.index.is_none() {
-            state.backup_needed_at = index;
-        }
         self.changed.notify_one();
 
         let feed = self.raft.subscribe(Index(index + 1));
@@ -117,7 +124,7 @@ impl Uploader {
             let segment = Segment { runs, previous, ..Segment::default() };
 
             let is_deposed = self.term_as_leader().is_none();
-            if self.refuse_fork().is_err() {
+            if self.refuse_fork().and_then(|()| self.refuse_other_location()).is_err() {
                 return;
             }
 
@@ -168,13 +175,18 @@ impl Uploader {
                     break;
                 }
                 FeedItem::Gap { from, to, .. } => {
-                    self.note(format!(
+                    let what = format!(
                         "the entries {from} to {to} had left the log before they could be uploaded, so those moments \
                          cannot be restored"
-                    ));
+                    );
+
+                    // The inventory must have the gap before any later entry counts as restorable.
+                    let gap = Gap { after: self.state().end, last: to.0 };
+                    if self.retry(|_| self.record_gap(gap, &what)).await.is_none() {
+                        break;
+                    }
                     cursor.previous = None;
-                    self.state().uploaded = to.0;
-                    self.require_backup(to.0);
+                    self.state().end.index = to.0;
                 }
             }
         }
@@ -200,25 +212,35 @@ impl Uploader {
         segment.marks = self.times.marks(first, last, now);
 
         let time = segment.marks.last().map_or(0, |mark| mark.time);
-        let segment_name = SegmentName { first, last, time, key: self.objects.key() };
-        let name = Name::Segment(segment_name);
+        let name = SegmentName { first, last, time, key: self.objects.key(), bytes: None };
 
-        let sealed = self.retry(|| self.objects.seal(self.cluster, name, segment.encode())).await;
+        let sealed =
+            self.retry(|_| self.objects.seal(self.cluster, Name::Segment(name), segment.encode())).await;
         let Some(object) = sealed else { return false };
         drop(segment);
 
-        let stored = self.retry(|| self.objects.put(self.cluster, name, object.clone())).await;
+        let name = SegmentName { bytes: Some(object.len() as u64), ..name };
+        let stored = self.retry(|failures| self.put_segment(name, object.clone(), failures)).await;
         if stored.is_none() {
             return false;
         }
 
         self.times.forget_through(last);
         let mut state = self.state();
-        state.uploaded = last;
-        state.known.insert(segment_name);
-        state.compared = Some(segment_name);
+        state.end = Position { index: last, time: time.max(state.end.time) };
+        state.known.insert(name);
+        state.compared = Some(name);
         state.log_bytes += object.len() as u64;
         true
+    }
+
+    async fn put_segment(&self, name: SegmentName, object: Bytes, failures: u32) -> Result<(), String> {
+        // A bucket that was away may come back empty. One that merely cannot be listed may still take the segment.
+        if failures > 0 {
+            _ = self.check_identity_again().await;
+            self.refuse_other_location()?;
+        }
+        self.objects.put(self.cluster, Name::Segment(name), object, failures).await
     }
 
     /// Returns the time since the Unix epoch, if peers confirm it. One wrong clock must not decide it.

@@ -6,13 +6,17 @@
 //! | Module | Job |
 //! | --- | --- |
 //! | `times` | Records when entries are committed |
-//! | `check` | Finds out where the archive ends, and whether it needs a full backup |
+//! | `check` | Finds out whether the location is the cluster's archive, and where that ends |
+//! | `audit` | Compares all of it with the inventory, and records losses |
 //! | `fork` | Notices a copy of the cluster that writes to the same archive |
 //! | `log`, `full` | Upload new entries, and full backups |
+//! | `enroll` | Reads a full backup back, and adds it to the inventory |
 //! | `prune` | Deletes what is older than the retention |
 //! | `progress` | Says what is wrong |
 
+mod audit;
 mod check;
+mod enroll;
 mod fork;
 mod full;
 mod log;
@@ -21,7 +25,7 @@ mod prune;
 mod times;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
     future::pending,
     path::PathBuf,
@@ -29,7 +33,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{RoleKind, StateMachine, Term};
+use quorate_core::{RoleKind, Term};
 use quorate_runtime_tokio::{self as runtime, AnyMachine};
 use tokio::{
     sync::{Notify, watch},
@@ -37,21 +41,16 @@ use tokio::{
 };
 use tracing::warn;
 
-use super::{
-    Archive, DAY,
-    names::{BackupId, SegmentName},
-    objects::Objects,
-};
+use super::{Archive, DAY, Inventory, Keeper, inventory::Position, names::SegmentName, objects::Objects};
 use crate::{
     confirm::Step,
     env::{BoxedFuture, space::Space},
     formation::{Survey, WallClock},
     problem::Backoff,
 };
+use enroll::Uploaded;
 use progress::Job;
 use times::CommitTimes;
-
-pub use progress::Progress;
 
 /// Every node keeps this much of its log in memory, so that an upload does not depend on when the log is compacted.
 const RECENT_BYTES: usize = 32 << 20;
@@ -88,13 +87,13 @@ pub(crate) trait Host: Sync {
 
 impl Host for () {}
 
-/// Not a stable interface.
-pub struct Uploader {
+pub(crate) struct Uploader {
     raft: runtime::Node<AnyMachine>,
     cluster: u64,
     /// The node's data directory.
     dir: Option<PathBuf>,
     objects: Objects,
+    inventory: Arc<Keeper>,
     interval: Duration,
     retention: Duration,
     clock: WallClock,
@@ -110,13 +109,18 @@ pub struct Uploader {
 
 #[derive(Default)]
 struct State {
-    /// Whether the bucket was created, or found, in this run.
-    is_prepared: bool,
-    /// The last entry that the archive is known to have, or to lack permanently.
-    uploaded: u64,
-    /// The newest complete full backup.
-    backup: Option<StoredBackup>,
-    /// The size of the segments after it.
+    /// Why this node must not use its location, if so. It is `None` until that has been listed.
+    identity: Option<Result<(), String>>,
+    /// Up to here, the archive is known to have each entry that is not in one of the inventory's gaps.
+    end: Position,
+    /// A listing has shown that up to here, so the next one begins here.
+    listed: Position,
+    audit: Option<audit::Cursor>,
+
+    /// Oldest first.
+    uploaded: VecDeque<Uploaded>,
+    /// The index of the newest full backup, and about the size of the segments after it.
+    log_from: u64,
     log_bytes: u64,
     /// A restore of the latest entries needs a full backup at or after this index.
     backup_needed_at: u64,
@@ -133,34 +137,35 @@ struct State {
 
     /// The archive has entries that this cluster does not have.
     is_forked: bool,
-    /// The segments that were in the last listing, or that this node has uploaded since.
+    /// The segments from `listed` on that this node has seen or uploaded.
     known: BTreeSet<SegmentName>,
     /// The last segment that this node has uploaded, or compared with its log.
     compared: Option<SegmentName>,
 
     errors: BTreeMap<Job, String>,
-    /// The last loss.
-    notice: Option<Notice>,
 }
 
-#[derive(Clone, Copy)]
-struct StoredBackup {
-    id: BackupId,
-    bytes: u64,
-}
+impl State {
+    /// Returns whether the location is known to be this cluster's archive, or may begin one.
+    const fn is_usable(&self) -> bool {
+        matches!(self.identity, Some(Ok(()))) && !self.is_forked
+    }
 
-/// Something that the archive has lost.
-struct Notice {
-    what: String,
-    found_at: Instant,
+    /// Begins to count anew if the newest full backup is now at `index`.
+    fn count_log_from(&mut self, index: u64) {
+        if self.log_from != index {
+            self.log_from = index;
+            self.log_bytes = 0;
+        }
+    }
 }
 
 impl Uploader {
     /// Begins to record the commits of `raft`, a member of `cluster`. The archive's settings must be valid.
-    #[must_use]
-    pub fn new<M: StateMachine>(
+    pub(crate) fn new(
         archive: &Archive,
-        raft: &runtime::Node<M>,
+        raft: &runtime::Node<AnyMachine>,
+        inventory: Arc<Keeper>,
         cluster: u64,
         dir: Option<PathBuf>,
         survey: Survey,
@@ -172,10 +177,11 @@ impl Uploader {
         times.record_past(raft.progress().borrow().commit);
 
         Self {
-            raft: raft.clone().retype(),
+            raft: raft.clone(),
             cluster,
             dir,
             objects: archive.objects.clone(),
+            inventory,
             interval: archive.interval,
             retention: archive.retention,
             clock: WallClock::new(survey),
@@ -218,22 +224,29 @@ impl Uploader {
     }
 
     /// Before a shutdown, waits briefly until what is committed now can be restored, if that is this node's job.
-    pub fn flush(&self) -> BoxedFuture<'_, ()> {
+    pub(crate) fn flush(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             let deadline = Instant::now() + FLUSH_TIME;
             let commit = self.raft.progress().borrow().commit.0;
             self.flush_through(commit).await;
 
             // Segments restore nothing without a full backup before them.
-            let awaits_backup = || self.may_write() && self.state().lacks_backup();
+            let awaits_backup = || self.may_write() && self.lacks_backup();
             let has_failed =
                 || [Job::Log, Job::Backup].iter().any(|job| self.state().errors.contains_key(job));
             self.wait_until(deadline, &|| !awaits_backup() || has_failed()).await;
 
             self.wait_until(deadline, &|| !self.has_file_to_add()).await;
+
+            // The next leader would replace a full backup that the inventory lacks.
+            let awaits_inventory = || self.may_write() && !self.state().uploaded.is_empty();
+            self.wait_until(deadline, &|| {
+                !awaits_inventory() || self.state().errors.contains_key(&Job::Enroll)
+            })
+            .await;
             self.flushed.notify_one();
 
-            let is_uploaded = self.state().uploaded >= commit;
+            let is_uploaded = self.state().end.index >= commit;
             let is_restorable = is_uploaded && !awaits_backup();
             if !is_restorable && self.term_as_leader().is_some() {
                 warn!(
@@ -256,7 +269,7 @@ impl Uploader {
             let is_done = || {
                 let state = self.state();
                 let is_in_charge = state.in_charge_since.is_some() || self.term_as_leader().is_some();
-                let is_uploaded = state.uploaded >= index;
+                let is_uploaded = state.end.index >= index;
                 let has_failed = state.errors.contains_key(&Job::Log);
                 !is_in_charge || is_uploaded || has_failed
             };
@@ -283,14 +296,14 @@ impl Uploader {
     async fn maintain(&self, host: &dyn Host) {
         let mut next_check = Instant::now();
         let mut backoff = Backoff::new(self.interval / 2);
-        let mut last_prune = None;
+        let mut unusable_base = None;
 
         loop {
             let is_check_due = Instant::now() >= next_check;
             if is_check_due {
                 let result = self.check_periodically().await;
-                let intervals = if result.is_ok() { INTERVALS_PER_CHECK } else { INTERVALS_PER_RECHECK };
-                self.report(Job::Check, result);
+                let is_sound = result.and_then(|result| self.report(Job::Check, result)).is_some();
+                let intervals = if is_sound { INTERVALS_PER_CHECK } else { INTERVALS_PER_RECHECK };
                 next_check = Instant::now() + self.interval * intervals;
             }
 
@@ -299,47 +312,67 @@ impl Uploader {
                 self.report(Job::File, result);
             }
 
+            let mut has_failed = false;
             if self.may_write() {
+                let recorded = self.record_replacement(host.replaced_at()).await;
                 let due = self.due_backup(host);
                 let result = match due {
                     Some(least) => self.back_up(least, host).await,
                     None => Ok(()),
                 };
-                let has_failed = result.is_err();
+                let result = result.and(recorded);
+                has_failed = result.is_err();
                 self.report(Job::Backup, result);
 
                 // Prune after a failure too: a full bucket accepts no backup until old ones are gone.
                 if is_check_due || due.is_some() {
-                    let result = self.prune(&mut last_prune).await;
+                    let result = self.prune(&mut unusable_base).await;
                     self.report(Job::Prune, result);
-                }
-
-                if has_failed {
-                    backoff.wait().await;
-                    continue;
                 }
             } else if self.term_as_leader().is_none() {
                 // Only a leader backs up and prunes, so no later success would clear those errors.
                 self.state().errors.retain(|job, _| matches!(job, Job::Check | Job::Log | Job::File));
             }
 
+            if !self.state().uploaded.is_empty() {
+                let result = self.enroll_backups().await;
+                has_failed |= result.is_err();
+                self.report(Job::Enroll, result);
+            }
+
+            if has_failed {
+                backoff.wait().await;
+                continue;
+            }
             let _timed_out = timeout(self.interval.min(MAX_PAUSE), self.changed.notified()).await;
         }
     }
 
     fn has_file_to_add(&self) -> bool {
         let state = self.state();
-        state.file.is_some() && state.is_prepared && !state.is_forked
+        state.file.is_some() && state.is_usable()
     }
 
     fn may_write(&self) -> bool {
         let state = self.state();
-        state.has_taken_over && !state.is_forked && self.term_as_leader().is_some()
+        state.has_taken_over && state.is_usable() && self.term_as_leader().is_some()
     }
 
-    /// Returns the longest time between two full backups of a state that changes.
+    /// Returns the longest time between two full backups.
     fn backup_period(&self) -> Duration {
         (self.retention / 7).min(DAY)
+    }
+
+    /// Returns the time since the Unix epoch, by this node's own clock if the peers confirm none.
+    fn approximate_time(&self) -> Duration {
+        self.clock.now(None).unwrap_or_else(|| self.clock.own())
+    }
+
+    async fn update(&self, change: &(dyn Fn(&mut Inventory) + Sync)) -> Result<(), String> {
+        self.inventory
+            .update(change)
+            .await
+            .map_err(|error| format!("can't update the archive's inventory: {error}"))
     }
 
     fn term_as_leader(&self) -> Option<Term> {

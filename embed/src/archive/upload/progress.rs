@@ -2,21 +2,20 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::{Notice, Uploader};
-use crate::problem::{Problem, ProblemKind};
+use super::Uploader;
+use crate::{
+    archive::{Range, inventory::Position},
+    problem::{Problem, ProblemKind},
+};
 
 /// The archive counts as behind after this many intervals, and at least this long.
 const INTERVALS_OF_GRACE: u32 = 4;
 const MIN_GRACE: Duration = Duration::from_secs(5);
 
-/// How long a loss is reported.
-const NOTICE_TIME: Duration = Duration::from_secs(600);
-
-const ADVICE: &str = "Check that the bucket responds and has room, and that all nodes have the same location, keys and \
-    credentials";
+const ADVICE: &str =
+    "Check the bucket or the directory, and that all nodes have the same location, keys and credentials";
 
 /// The parts of the work, each of which can fail by itself.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -25,19 +24,16 @@ pub(super) enum Job {
     Backup,
     /// The upload of the state from before a switch.
     File,
+    Enroll,
     Check,
     Prune,
 }
 
-/// Not a stable interface.
-#[derive(Clone, Default, Debug)]
-pub struct Progress {
+pub(crate) struct Progress {
     /// On the leader, the age of the oldest entry that is not uploaded.
-    pub lag: Option<Duration>,
+    pub(crate) lag: Option<Duration>,
     /// What is wrong, if anything.
-    pub error: Option<String>,
-    /// Whether a restore would now lose much more than an interval.
-    pub is_behind: bool,
+    pub(crate) error: Option<String>,
 }
 
 impl Progress {
@@ -48,31 +44,40 @@ impl Progress {
 
 impl Uploader {
     /// Returns how the archive is doing.
-    #[must_use]
-    pub fn progress(&self) -> Progress {
+    pub(crate) fn progress(&self) -> Progress {
+        let loss = self.inventory.known().loss.as_ref().map(|loss| loss.what.clone());
+        let lacks_backup = self.lacks_backup();
         let state = self.state();
         let grace = (self.interval * INTERVALS_OF_GRACE).max(MIN_GRACE);
 
         // Until it has checked the archive, a new leader does not know what its predecessor has uploaded.
         let lag = state.in_charge_since.map(|since| match state.has_taken_over {
-            true => self.times.age_after(state.uploaded),
+            true => self.times.age_after(state.end.index),
             false => since.elapsed(),
         });
         let lagging =
             lag.filter(|lag| *lag > grace).map(|lag| format!("the archive is {} s behind", lag.as_secs()));
 
         let is_backup_overdue =
-            state.lacks_backup() && state.lacks_backup_since.is_some_and(|since| since.elapsed() > grace);
+            lacks_backup && state.lacks_backup_since.is_some_and(|since| since.elapsed() > grace);
         let lacking = is_backup_overdue
             .then(|| "the latest entries cannot be restored until a full backup is complete".to_owned());
-        let is_behind = lagging.is_some() || lacking.is_some();
-
-        let recent_notice = state.notice.as_ref().filter(|notice| notice.found_at.elapsed() < NOTICE_TIME);
-        let notice = recent_notice.map(|notice| notice.what.clone());
         let error = state.errors.values().next().cloned();
 
-        let all: Vec<String> = [lagging, lacking, error, notice].into_iter().flatten().collect();
-        Progress { lag, error: (!all.is_empty()).then(|| all.join("; ")), is_behind }
+        let all: Vec<String> = [lagging, lacking, error, loss].into_iter().flatten().collect();
+        Progress { lag, error: (!all.is_empty()).then(|| all.join("; ")) }
+    }
+
+    /// Returns the moments to which a restore is known to work.
+    pub(crate) fn restorable(&self) -> Vec<Range> {
+        let inventory = self.inventory.known();
+        let state = self.state();
+        if !state.is_usable() {
+            return Vec::new();
+        }
+
+        let index = state.end.index.max(inventory.newest().unwrap_or_default());
+        inventory.ranges(self.cluster, Position { index, ..state.end })
     }
 
     /// Records the outcome of a job. Only a change is logged, because it may fail every second for days.
@@ -96,11 +101,5 @@ impl Uploader {
                 None
             }
         }
-    }
-
-    /// Reports something that the archive has lost.
-    pub(super) fn note(&self, what: String) {
-        warn!(node = %self.raft.id(), "{what}");
-        self.state().notice = Some(Notice { what, found_at: Instant::now() });
     }
 }

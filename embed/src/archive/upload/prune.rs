@@ -6,75 +6,83 @@ use tracing::info;
 
 use super::Uploader;
 use crate::archive::{
+    Extent,
     catalog::Catalog,
-    names::{self, BackupId, Name, micros},
+    names::{BackupId, Kind, Name, micros},
     objects::ReadError,
 };
 
 /// A backup that is dated this far ahead was taken while the clocks were wrong.
 const FUTURE: Duration = Duration::from_secs(3600);
 
-/// The last pruning that has succeeded, or has failed in a way that a retry cannot change.
-pub(super) struct LastPrune {
-    /// The oldest full backup that it kept.
-    base: BackupId,
-    result: Result<(), String>,
-}
+/// A full backup that cannot replace the older ones, and why. It is not read again.
+pub(super) type Unusable = (BackupId, String);
 
 impl Uploader {
-    pub(super) async fn prune(&self, last_prune: &mut Option<LastPrune>) -> Result<(), String> {
+    pub(super) async fn prune(&self, unusable: &mut Option<Unusable>) -> Result<(), String> {
         // One wrong clock must not delete the history.
         let Some(now) = self.now().await else { return Ok(()) };
 
+        let inventory = self.inventory.known();
         let mut catalog = Catalog::default();
-        catalog.extend(self.objects.list(&names::folder(self.cluster, "full"), None).await?);
+        catalog.extend(self.list(Kind::Manifests, inventory.pruned_to, Extent::All).await?);
         let Some(base) = oldest_to_keep(&catalog, now.earliest, self.retention) else { return Ok(()) };
 
-        // Without its key, the base cannot be read back.
-        if !self.objects.has_key(base.key) {
+        // A node without the key may be misconfigured, and must not delete what the others can restore.
+        if base.index <= inventory.pruned_to || !self.objects.has_key(base.key) {
             return Ok(());
         }
-        if let Some(last) = last_prune
-            && last.base == base
-        {
-            return last.result.clone();
+
+        // Nothing is deleted until the backup that replaces it has been read back (decision 63).
+        if !inventory.has(base) {
+            self.check_base(base, catalog.manifests[&base], unusable).await?;
         }
+        self.update(&|inventory| inventory.retain_backups(|id| id.index >= base.index)).await?;
 
-        for folder in ["parts", "log"] {
-            catalog.extend(self.objects.list(&names::folder(self.cluster, folder), None).await?);
+        // Objects that were pruned may be back, as in a copy that was made before.
+        let oldest = self.list(Kind::Manifests, 0, Extent::Page).await?.into_iter().map(|it| it.name.index());
+        let start = oldest.fold(inventory.pruned_to, u64::min);
+
+        // The manifests go first, so that an interruption leaves no backup that looks damaged.
+        for kind in [Kind::Manifests, Kind::Parts, Kind::Segments] {
+            self.delete_between(kind, start, base.index).await?;
         }
-        let manifests = manifests_before(&catalog, base.index);
-        let others = parts_and_segments_before(&catalog, base.index);
-
-        if !manifests.is_empty() || !others.is_empty() {
-            // Nothing is deleted until the backup that replaces it has been read back (decision 63).
-            match self.read_back(base, catalog.manifests[&base]).await {
-                Ok(()) => {}
-                Err(ReadError::Unavailable(why)) => return Err(why),
-                Err(ReadError::Unusable(why)) => {
-                    let result = Err(format!(
-                        "nothing is deleted until a later full backup takes the place of one: {why}"
-                    ));
-                    *last_prune = Some(LastPrune { base, result: result.clone() });
-                    return result;
-                }
-            }
-
-            // The manifests go first, so that an interruption leaves no backup that looks damaged.
-            self.objects.delete(self.cluster, &manifests).await?;
-            self.objects.delete(self.cluster, &others).await?;
-            info!(node = %self.raft.id(), before = base.index, "deleted old objects from the archive");
-        }
-
-        *last_prune = Some(LastPrune { base, result: Ok(()) });
-        Ok(())
+        self.check_identity_again().await?;
+        info!(node = %self.raft.id(), before = base.index, "deleted old objects from the archive");
+        self.update(&|inventory| inventory.pruned_to = inventory.pruned_to.max(base.index)).await
     }
 
-    async fn read_back(&self, id: BackupId, parts: u64) -> Result<(), ReadError> {
-        for name in (0..parts).map(|number| Name::Part(id, number)).chain([Name::Manifest(id, parts)]) {
-            self.objects.get(self.cluster, name).await?;
+    async fn check_base(
+        &self,
+        base: BackupId,
+        parts: u64,
+        unusable: &mut Option<Unusable>,
+    ) -> Result<(), String> {
+        let why = match unusable {
+            Some((id, why)) if *id == base => why,
+            _ => match self.read_back(base, parts).await {
+                Ok(()) => return Ok(()),
+                Err(ReadError::Unavailable(why)) => return Err(why),
+                Err(ReadError::Unusable(why)) => &unusable.insert((base, why)).1,
+            },
+        };
+        Err(format!("nothing is deleted until a later full backup takes the place of one: {why}"))
+    }
+
+    /// Deletes the objects from the index `start` to before `end`, a page at a time.
+    async fn delete_between(&self, kind: Kind, mut start: u64, end: u64) -> Result<(), String> {
+        let mut deleted = Vec::new();
+        loop {
+            // A listing may lag behind a deletion.
+            let page = self.list(kind, start, Extent::Page).await?.into_iter().map(|object| object.name);
+            let names: Vec<Name> =
+                page.filter(|name| name.index() < end && !deleted.contains(name)).collect();
+            let Some(last) = names.iter().map(|name| name.index()).max() else { return Ok(()) };
+
+            self.objects.delete(self.cluster, &names).await?;
+            start = last;
+            deleted = names;
         }
-        Ok(())
     }
 }
 
@@ -83,21 +91,6 @@ fn oldest_to_keep(catalog: &Catalog, now: Duration, retention: Duration) -> Opti
     let cutoff = micros(now.checked_sub(retention)?);
     let backups = catalog.manifests.keys().filter(|id| id.time <= micros(now + FUTURE));
     backups.take_while(|id| id.time <= cutoff).last().copied()
-}
-
-fn manifests_before(catalog: &Catalog, index: u64) -> Vec<Name> {
-    let manifests = catalog.manifests.iter().filter(|(id, _)| id.index < index);
-    manifests.map(|(id, parts)| Name::Manifest(*id, *parts)).collect()
-}
-
-fn parts_and_segments_before(catalog: &Catalog, index: u64) -> Vec<Name> {
-    let parts = catalog.parts.keys().filter(|(id, _)| id.index < index);
-    let parts = parts.map(|(id, number)| Name::Part(*id, *number));
-
-    let segments = catalog.segments.keys().filter(|segment| segment.last < index);
-    let segments = segments.map(|segment| Name::Segment(*segment));
-
-    parts.chain(segments).collect()
 }
 
 #[cfg(test)]

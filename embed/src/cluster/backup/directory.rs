@@ -1,7 +1,8 @@
 //! Names, lists and deletes the files of scheduled backups.
 
 use std::{
-    fs::{self, DirBuilder},
+    fs::{self, DirBuilder, File},
+    io::{self, ErrorKind},
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
@@ -44,9 +45,40 @@ impl Files {
         Self { dir, stem: format!("quorate-{cluster:016x}-{node}"), keep }
     }
 
-    /// Creates the directory, and checks that it can take a backup.
-    pub(super) fn prepare(&self) -> Result<()> {
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// An empty file that keeps the directory this node's if its backups are moved away or deleted.
+    fn marker(&self) -> PathBuf {
+        self.dir.join(format!(".{}.marker", self.stem))
+    }
+
+    pub(super) fn is_marked(&self) -> Result<bool> {
+        self.unless_absent(self.marker().try_exists())
+    }
+
+    /// Returns whether this node has used the directory.
+    pub(super) fn is_own(&self) -> Result<bool> {
+        Ok(self.is_marked()?
+            || self.unless_absent(self.list(SystemTime::now()).map(|all| !all.is_empty()))?)
+    }
+
+    fn unless_absent(&self, found: io::Result<bool>) -> Result<bool> {
+        match found {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(false),
+            found => found.map_err(|error| failed("can't read the backup directory", &self.dir, error)),
+        }
+    }
+
+    /// Creates the directory, and marks it as this node's.
+    pub(super) fn mark(&self) -> Result<()> {
         create(&self.dir)?;
+        File::create(self.marker()).map(drop).map_err(|error| failed("can't write", &self.marker(), error))
+    }
+
+    /// Checks that the directory can take a backup.
+    pub(super) fn probe(&self) -> Result<()> {
         self.remove_leftovers();
         partial::probe(&self.dir.join(&self.stem))
     }
@@ -62,7 +94,7 @@ impl Files {
 
     /// Returns the times of the backups up to `now`, oldest first. Later ones come from a wrong clock, and
     /// must neither delay the next backup nor displace it.
-    pub(super) fn list(&self, now: SystemTime) -> std::io::Result<Vec<SystemTime>> {
+    pub(super) fn list(&self, now: SystemTime) -> io::Result<Vec<SystemTime>> {
         let time_of = |name: &str| {
             let time = name.strip_prefix(&self.stem)?.strip_prefix('-')?.strip_suffix(".backup")?;
             let time = humantime::parse_rfc3339(&time.replace('.', ":")).ok()?;
@@ -85,6 +117,15 @@ impl Files {
         state: &dyn Frozen,
         time: SystemTime,
     ) -> Result<PathBuf> {
+        // Its volume may have gone while the state was confirmed.
+        if !self.is_own()? {
+            return Err(failed(
+                "can't write to",
+                &self.dir,
+                "it has been emptied; check that its volume is mounted",
+            ));
+        }
+
         // The temporary name has no time, so that the next attempt finds what a crash has left.
         let written = write_verified(&self.dir.join(&self.stem), header, state)?;
         let file = self.dir.join(self.name(time));

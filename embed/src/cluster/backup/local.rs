@@ -46,6 +46,8 @@ impl Operations {
             return Err(Error::Backup("this node is still writing another backup".into()));
         };
 
+        self.claim_backup_dir().await?;
+
         let prefix = format!("{REQUESTED}{}-{}-", ClusterId(self.members.cluster), self.raft.id());
         let kind = if source == Source::Own { "unconfirmed-" } else { "" };
         let time = time_in_name(SystemTime::now());

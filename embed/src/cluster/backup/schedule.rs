@@ -23,7 +23,7 @@ use crate::{
     problem::{Problem, ProblemKind},
 };
 
-/// The longest delay before a failed backup is retried.
+/// The longest delay before a failed backup is retried, and between two checks of the directory.
 const RETRY: Duration = Duration::from_secs(60);
 
 /// How long a few small file operations may take before the directory counts as unresponsive.
@@ -105,30 +105,32 @@ impl Schedule {
     /// Backs up the node on schedule. Never returns.
     pub(in crate::cluster) async fn run(self, operations: &Operations) {
         let Operations { raft, space, backups: report, .. } = operations;
-        let cluster = operations.members.cluster;
+        let Some(files) = operations.scheduled_files() else { return };
 
         let interval = self.interval;
         let node = raft.id();
-        let files = Files::new(self.dir.clone(), cluster, node, self.keep);
         report.send_modify(|progress| progress.deadline = self.deadline_after(SystemTime::now()));
         let runner = Runner { schedule: self, node, files, space: space.clone(), report: report.clone() };
 
-        // Only this step creates the directory. If it disappears later, its volume was probably unmounted.
-        while let Err(error) = runner.prepare().await {
-            runner.back_off(&error).await;
-        }
-
-        let newest = runner.report.borrow().newest;
-        if let Some(newest) = newest {
-            sleep(interval.saturating_sub(newest.elapsed().unwrap_or_default())).await;
-        }
+        runner.find_newest().await;
 
         // A backup needs a leader, and having none yet is normal at startup.
         let _stopped = raft.until_led().await;
+        while let Err(error) = runner.prepare(operations).await {
+            runner.back_off(&error).await;
+        }
+
+        let age = runner.report.borrow().newest.map(|newest| newest.elapsed().unwrap_or_default());
+        let mut due = Instant::now() + age.map_or(Duration::ZERO, |age| interval.saturating_sub(age));
         loop {
+            // A volume that has gone is reported long before the next backup.
+            sleep_until(due.min(Instant::now() + RETRY)).await;
             let began = Instant::now();
-            match runner.take(operations).await {
-                Ok(()) => sleep_until(began + interval).await,
+            let is_due = began >= due;
+
+            match runner.check_and_take(operations, is_due).await {
+                Ok(()) if is_due => due = began + interval,
+                Ok(()) => {}
                 Err(error) => runner.back_off(&error).await,
             }
         }
@@ -149,22 +151,37 @@ struct Runner {
 }
 
 impl Runner {
-    /// Finds the newest backup, and probes the directory so that a problem shows before the next one is due.
-    async fn prepare(&self) -> Result<()> {
-        let listed = self.access(|files| files.list(SystemTime::now())).await?;
-        if let Some(newest) = listed.unwrap_or_default().pop() {
+    async fn find_newest(&self) {
+        let listed = self.access(|files| files.list(SystemTime::now())).await;
+        if let Some(newest) = listed.ok().and_then(|times| times.ok()?.pop()) {
             self.record_backup(newest);
         }
+    }
 
-        self.access(Files::prepare).await??;
+    /// Probes the directory, so that a problem shows before the next backup is due.
+    async fn prepare(&self, operations: &Operations) -> Result<()> {
+        self.watch(operations.claim_backup_dir()).await?;
+        self.find_newest().await;
+
+        self.access(Files::probe).await??;
         info!(node = %self.node, dir = %self.schedule.dir.display(), "the backup directory is usable");
         self.report.send_modify(|progress| progress.error = None);
         Ok(())
     }
 
-    /// Takes one backup.
-    async fn take(&self, operations: &Operations) -> Result<()> {
+    /// Checks the directory, and takes a backup if one `is_due`.
+    async fn check_and_take(&self, operations: &Operations, is_due: bool) -> Result<()> {
         // This comes first, so that a mount that already hangs does not pin a copy of the state.
+        self.watch(operations.claim_backup_dir()).await?;
+        if is_due {
+            self.take(operations).await?;
+        }
+
+        self.report.send_modify(|progress| progress.error = None);
+        Ok(())
+    }
+
+    async fn take(&self, operations: &Operations) -> Result<()> {
         self.access(Files::remove_leftovers).await?;
 
         let time = SystemTime::now();
@@ -175,14 +192,18 @@ impl Runner {
 
         info!(node = %self.node, file = %file.display(), "wrote a scheduled backup");
         self.record_backup(time);
-        self.report.send_modify(|progress| progress.error = None);
         Ok(())
     }
 
-    /// Runs a short job on the directory, and reports if it hangs.
+    /// Runs a short job on the directory.
     async fn access<T: Send + 'static>(&self, job: fn(&Files) -> T) -> Result<T> {
         let files = self.files.clone();
-        let mut running = pin!(blocking(move || Ok(job(&files))));
+        self.watch(blocking(move || Ok(job(&files)))).await
+    }
+
+    /// Reports if a short job hangs.
+    async fn watch<T>(&self, job: impl Future<Output = T>) -> T {
+        let mut running = pin!(job);
         if let Ok(result) = timeout(RESPONSE_TIME, &mut running).await {
             return result;
         }

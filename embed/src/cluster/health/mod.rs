@@ -19,6 +19,7 @@ use tokio::time::timeout;
 
 use super::Operations;
 use crate::{
+    archive::Uploader,
     env::{
         Probe, Role, Status,
         admin::{Action, Details},
@@ -40,6 +41,7 @@ impl Operations {
         problems.extend(self.task_problems.list());
         problems.extend(self.space_problems());
         problems.extend(self.pause_problem());
+        problems.extend(self.lost_setting_problem());
         problems.extend(self.backups.borrow().problem());
         problems.extend(self.uploader.as_ref().and_then(|uploader| uploader.progress().problem()));
         problems.extend(self.raft_health.problems(application.is_some()).await);
@@ -67,6 +69,7 @@ impl Operations {
             lag: commit.map(|commit| commit.0.saturating_sub(applied.0)),
             is_backup_overdue: self.backups.borrow().is_overdue(),
             archive_lag: self.uploader.as_ref().and_then(|uploader| uploader.progress().lag),
+            restorable: self.uploader.as_ref().map(Uploader::restorable).unwrap_or_default(),
             ..status
         }
     }

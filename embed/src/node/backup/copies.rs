@@ -31,6 +31,7 @@ impl NodeShared {
         let Err(Error::Backup(why)) = &saved else { return saved };
         let Some(dir) = self.operations.backup_dir() else { return saved };
         warn!(node = %self.raft.id(), why, "using the backup directory for the backup before the switch");
+        self.operations.claim_backup_dir().await?;
 
         // Other clusters may share that directory.
         save(dir, format!("{}-{BEFORE_SWITCH}", ClusterId(self.operations.cluster()))).await

@@ -192,6 +192,15 @@ async fn a_missing_damaged_or_swapped_object_and_a_wrong_key_are_errors() {
         fs::write(object, intact).unwrap();
     }
 
+    // Other programs leave files and folders there.
+    for folder in [place.path("archive"), segments[0].parent().unwrap().to_owned()] {
+        fs::create_dir(folder.join("@eaDir")).unwrap();
+        for name in [".DS_Store", "0123456789abcdef", "0 (copy)"] {
+            fs::write(folder.join(name), "").unwrap();
+        }
+    }
+    archive.verify().unwrap();
+
     let other_key = Archive::generate_key();
     assert_fails(count_at(&place.with_keys(&other_key), Moment::End), "another key");
     assert_eq!(count_at(&place.with_keys(&format!("{other_key},{}", *KEY)), Moment::End).unwrap(), 4);
@@ -226,11 +235,95 @@ async fn an_unusable_archive_is_reported_and_delays_nothing() {
     until_problem(&node, "mount or create").await;
     assert!(node.status().await.archive_lag > Some(Duration::ZERO));
 
-    // The node notices that its objects are gone, and starts over.
+    // Nor is anything written to an empty mount point, before or after a restart.
     fs::create_dir(place.path("archive")).unwrap();
-    until_problem(&node, "have disappeared").await;
+    until_problem(&node, "has none of the objects").await;
+    node.shutdown().await;
+    let node = place.counter(place.archive()).await;
+    until_problem(&node, "has none of the objects").await;
+    assert!(node.status().await.restorable.is_empty());
+    assert_eq!(fs::read_dir(place.path("archive")).unwrap().count(), 0);
+
+    fs::rename(place.path("unmounted"), place.path("archive")).unwrap();
+    until(async || !has_problem(&node, ProblemKind::Backup).await).await;
     until_archived(&place.archive(), &node).await;
     assert_eq!(count_at(&place.archive(), Moment::End).unwrap(), 2);
+}
+
+#[tokio::test]
+async fn an_archive_moves_with_its_objects_or_after_a_reset() {
+    let (place, copied, empty) = (Place::new(), Place::new(), Place::new());
+    let node = place.counter(place.archive()).await;
+    node.propose(1).await.unwrap();
+    node.shutdown().await;
+
+    place.add_objects_to(&copied);
+    let node = place.counter(copied.archive()).await;
+    node.propose(1).await.unwrap();
+    until_archived(&copied.archive(), &node).await;
+    assert!(!has_problem(&node, ProblemKind::Backup).await);
+    node.shutdown().await;
+
+    fs::create_dir(empty.path("archive")).unwrap();
+    let node = place.counter(empty.archive()).await;
+    until_problem(&node, &format!("has archived to {}", place.location)).await;
+    node.reset_backups().await.unwrap();
+    until(async || !node.status().await.restorable.is_empty()).await;
+    until_archived(&empty.archive(), &node).await;
+    assert_eq!(count_at(&empty.archive(), Moment::End).unwrap(), 2);
+}
+
+#[tokio::test]
+async fn a_node_that_has_lost_its_key_or_its_setting_says_so_until_it_has_it_again() {
+    let place = Place::new();
+    place.counter(place.archive()).await.shutdown().await;
+    let before = contents(&place.path("archive"));
+
+    let other_key = Archive::generate_key();
+    let node = place.counter(place.with_keys(&other_key)).await;
+    until_problem(&node, "a key that this node lacks").await;
+    node.propose(1).await.unwrap();
+    node.shutdown().await;
+    assert!(contents(&place.path("archive")) == before);
+
+    let node = within(quorate::builder(place.path("data")).start(Counter::default())).await.unwrap();
+    until_problem(&node, "has no archive in its settings").await;
+    node.shutdown().await;
+
+    let node = place.counter(place.with_keys(&format!("{other_key},{}", *KEY))).await;
+    until_archived(&place.archive(), &node).await;
+    assert!(!has_problem(&node, ProblemKind::Backup).await);
+}
+
+#[tokio::test]
+async fn an_earlier_full_backup_takes_the_place_of_a_damaged_one() {
+    async fn with_two_backups<S: Replicate>(place: &Place, node: Node<S>) {
+        until(async || place.objects("full").len() >= 2).await;
+        node.shutdown().await;
+
+        let manifest = place.objects("full").pop().unwrap();
+        let name = manifest.file_name().unwrap().to_str().unwrap().rsplit_once('-').unwrap().0;
+        let part = place.objects(name).pop().unwrap();
+        fs::write(&part, &fs::read(&part).unwrap()[1..]).unwrap();
+        assert_fails(place.archive().verify(), "is damaged");
+    }
+    let often = |place: &Place| place.builder().archive(place.archive().retention(Duration::from_secs(14)));
+
+    let place = Place::new();
+    let node = within(often(&place).start(Counter::default())).await.unwrap();
+    node.propose(5).await.unwrap();
+    with_two_backups(&place, node).await;
+    assert_eq!(count_at(&place.archive(), Moment::End).unwrap(), 5);
+
+    let place = Place::new();
+    let node = within(often(&place).start_tables::<TableBank>()).await.unwrap();
+    node.propose(deposit("ada", 5)).await.unwrap().unwrap();
+    with_two_backups(&place, node).await;
+    let history = History::from_archive(&place.archive()).unwrap().start_at(Moment::End);
+    assert_eq!(
+        history.replay_tables::<TableBank>().unwrap().read(|it| it.get(ACCOUNTS, "ada")).unwrap(),
+        Some(5)
+    );
 }
 
 #[tokio::test]
@@ -372,6 +465,7 @@ async fn a_copy_that_was_refused_stays_refused_without_its_log() {
     // An archive that has been emptied is nobody's.
     fs::rename(place.path("archive"), place.path("moved")).unwrap();
     fs::create_dir(place.path("archive")).unwrap();
+    copy.reset_backups().await.unwrap();
     until_archived(&place.archive(), &copy).await;
 }
 

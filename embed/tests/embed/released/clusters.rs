@@ -33,7 +33,7 @@ use super::{
     },
     run, unpack,
 };
-use crate::support::{Site, secret, within};
+use crate::support::{Site, secret, until, within};
 
 const ROLES: [&str; 3] = ["deposed", "leader", "follower"];
 const PARTS: [&str; 2] = ["snapshot", "log"];
@@ -65,9 +65,9 @@ tests! {
     app_of_0_1_2: v0_1_1::Plain, V0_1_2, [the_backup_restores];
     service_of_0_1_2: v0_1_2::InMemory<VERSION>, V0_1_2, [the_backup_restores];
     tables_of_0_1_2: Tables<v0_1_2::InTables<VERSION>>, V0_1_2, [the_backup_restores];
-    app_of_0_1_3: v0_1_1::Plain, V0_1_3, [the_backup_restores, the_archive_restores];
-    service_of_0_1_3: v0_1_3::InMemory<VERSION>, V0_1_3, [the_backup_restores, the_archive_restores];
-    tables_of_0_1_3: Tables<v0_1_3::InTables<VERSION>>, V0_1_3, [the_backup_restores, the_archive_restores];
+    app_of_0_1_3: v0_1_1::Plain, V0_1_3, [the_backup_restores, the_archive_restores, the_archive_goes_on];
+    service_of_0_1_3: v0_1_3::InMemory<VERSION>, V0_1_3, [the_backup_restores, the_archive_restores, the_archive_goes_on];
+    tables_of_0_1_3: Tables<v0_1_3::InTables<VERSION>>, V0_1_3, [the_backup_restores, the_archive_restores, the_archive_goes_on];
 }
 
 fn each_directory_opens_alone<K: Kind>(fixture: &Fixture<K>) {
@@ -167,6 +167,54 @@ fn the_archive_restores<K: Kind>(fixture: &Fixture<K>) {
     let backup = fixture.path("end.backup");
     K::replay(history().start_at(Moment::End)).unwrap().write_backup(&backup).unwrap();
     check_single(fixture, &fixture.path("restored"), Some(&backup), expected, &PARTS);
+}
+
+fn the_archive_goes_on<K: Kind>(fixture: &Fixture<K>) {
+    let key = fs::read_to_string(fixture.path("archive.key")).unwrap();
+    let archive = Archive::open(fixture.path("archive").to_str().unwrap(), &key).unwrap();
+    let archive = archive.retention(Duration::from_secs(100 * 365 * 86_400));
+    let [before] = &archive.ranges().unwrap()[..] else { panic!("the fixture has a gap") };
+
+    let site = Site::new(3);
+    let secret = secret();
+    for (node, role) in ROLES.into_iter().enumerate() {
+        fs::rename(fixture.path(role), site.dir(node)).unwrap();
+    }
+
+    let mut expected = None;
+    run(async {
+        let starts = (0..3).map(|node| K::start(site.builder(node).secret(&secret).archive(archive.clone())));
+        let nodes = within(JoinSet::from_iter(starts).join_all()).await;
+        let nodes: Vec<_> = nodes.into_iter().map(Result::unwrap).collect();
+
+        expected = Some(add_note(&nodes[0], "after the upgrade".into()).await);
+        let last = nodes[0].raft().progress().borrow().commit.0;
+        until(async || {
+            let Some(leader) = nodes.iter().find(|node| node.leader() == Some(node.id())) else {
+                return false;
+            };
+            let status = leader.status().await;
+            status.restorable.last().is_some_and(|range| range.last_index >= last)
+        })
+        .await;
+        for node in nodes {
+            node.shutdown().await;
+        }
+    });
+
+    let after = archive.ranges().unwrap();
+    assert!(after[0].first_index == before.first_index && after[0].last_index >= before.last_index);
+    let replay = K::replay(History::from_archive(&archive).unwrap().start_at(Moment::End)).unwrap();
+    assert_eq!(replay.read(K::contents).ok(), expected);
+
+    // Tables drop their log at this start, because it has a step that no longer fails, so what the kill had kept from the
+    // archive stays a gap. Otherwise one log leads from the release's first full backup to the end.
+    if K::NAME != "tables" {
+        archive.verify().unwrap();
+        let mut replay = K::replay(History::from_archive(&archive).unwrap()).unwrap();
+        replay.skip_to(Moment::End).unwrap();
+        assert_eq!(replay.read(K::contents).ok(), expected);
+    }
 }
 
 /// A copy of one application's data.

@@ -1,22 +1,18 @@
-//! `quorate archive log`: lists the writes in an archive. It shows keys and names, but no values or passwords.
+//! `quorate archive log`: lists the writes in an archive.
 
-use std::time::SystemTime;
+use std::{ops::RangeInclusive, time::SystemTime};
 
-use bytes::Bytes;
-use quorate::archive::Reader;
-use quorate_coord_api::pb::{
-    command::{Author, auth_change::Change},
-    etcdserverpb::{DeleteRangeRequest, RequestOp, TxnRequest, request_op::Request},
-};
-use quorate_coord_machine::Command;
-use quorate_core::{EntryKind, Run};
+use quorate::archive::{Range, Reader, Segment};
+use quorate_coord_api::pb::etcdserverpb::RangeRequest;
+use quorate_coord_machine::Machine;
+use quorate_core::{Entry, EntryKind, Run};
 use serde_json::json;
 
-use super::{Source, failure, of_application, time};
-use crate::{Failure, Result, admin::messaging, client, escape::escape};
+use super::{Source, describe::describe, failure, of_application, replay::Replay, time};
+use crate::{Failure, Result, client, escape::escape};
 
-/// A longer list of operations is cut.
-const MAX_OPERATIONS: usize = 8;
+/// An error names at most this many gaps.
+const MAX_GAPS: usize = 8;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -25,142 +21,132 @@ pub(super) struct Args {
     /// Begin at this time, such as '10m ago' or 2027-01-04T09:30:00Z [default: the oldest]
     #[arg(long, value_name = "TIME", value_parser = time::parse)]
     since: Option<SystemTime>,
+    /// Only the entries that have changed this key, also through a range or a lease. This loads the state into memory
+    #[arg(long, value_name = "KEY")]
+    key: Option<String>,
 }
 
 pub(super) fn run(args: &Args) -> Result {
     let reader = Reader::open(&args.source.open()?).map_err(failure)?;
-    if reader.first_index().and_then(|first| reader.backup_for(first)).map_err(failure)?.is_application {
+    if reader.load(None, |backup| Ok(backup.is_application)).map_err(failure)? {
         return Err(of_application());
     }
 
     let since = args.since.unwrap_or(SystemTime::UNIX_EPOCH);
-    let (segments, gaps) = reader.segments_since(since);
+    let gaps = match &args.key {
+        Some(key) => list_changes(args, &reader, since, key)?,
+        None => list_writes(args, &reader, since)?,
+    };
+    if gaps.is_empty() {
+        return Ok(());
+    }
+
+    let mut shown =
+        Vec::from_iter(gaps.iter().take(MAX_GAPS).map(|gap| format!("{} to {}", gap.start(), gap.end())));
+    if gaps.len() > MAX_GAPS {
+        shown.push(format!("{} more", gaps.len() - MAX_GAPS));
+    }
+    let lacks = if args.key.is_some() { "cannot replay" } else { "lacks" };
+    Err(Failure::new(format!(
+        "this list is incomplete, because the archive {lacks} the entries {}",
+        shown.join(", ")
+    )))
+}
+
+/// Prints what clients have asked for. Returns the entries that are missing.
+fn list_writes(args: &Args, reader: &Reader, since: SystemTime) -> Result<Vec<RangeInclusive<u64>>> {
+    let (segments, gaps) = reader.segments_since(since).map_err(failure)?;
     for segment in segments {
         let segment = segment.map_err(failure)?;
         let mut text = String::new();
 
-        for entry in
-            segment.runs.iter().flat_map(Run::entries).filter(|entry| entry.kind == EntryKind::Command)
-        {
-            let index = entry.id.index;
-            let time = segment.time_of(index);
-            if time.is_some_and(|time| time < since) {
-                continue;
+        for entry in segment.runs.iter().flat_map(Run::entries).filter(|it| it.kind == EntryKind::Command) {
+            if let Some((write, user)) = describe(entry.payload.clone()) {
+                text.extend(line(args, since, &segment, &entry, &write, user));
             }
-            let time = time.map(time::show);
-            let is_exact = !segment.is_uncertain(index);
-            let Some((write, user)) = describe(entry.payload) else { continue };
-
-            text += &if args.source.json {
-                json!({ "index": index.0, "time": time, "time_is_exact": is_exact, "user": user, "write": write }).to_string()
-            } else {
-                let time = match time {
-                    Some(time) if is_exact => time,
-                    Some(time) => format!("before {time}"),
-                    None => "at an unknown time".to_owned(),
-                };
-                format!(
-                    "{index}  {time}  {write}{}",
-                    user.map(|user| format!("  (by {user})")).unwrap_or_default()
-                )
-            };
-            text.push('\n');
         }
         if !client::try_print(text.as_bytes())? {
-            return Ok(());
+            return Ok(Vec::new());
         }
     }
-
-    if gaps.is_empty() {
-        return Ok(());
-    }
-    let gaps = gaps.iter().map(|gap| format!("{} to {}", gap.start(), gap.end())).collect();
-    Err(Failure::new(format!(
-        "this list is incomplete, because the archive lacks the entries {}",
-        list(gaps)
-    )))
+    Ok(gaps)
 }
 
-/// Returns what a client has asked for, and who that was. Whether it succeeded is known only when it is applied.
-fn describe(payload: Bytes) -> Option<(String, Option<String>)> {
-    let (command, author) = Command::decode_with_author(payload).ok()?;
-    let write = match command {
-        Command::Put(put) => format!("put {}", escape(put.key)),
-        Command::DeleteRange(delete) => describe_delete(&delete),
-        Command::Txn(txn) => describe_txn(&txn),
-        Command::Compact(compact) => format!("compact {}", compact.revision),
-        Command::LeaseGrant(grant) => format!("lease grant {:016x}", grant.id),
-        Command::LeaseRevoke(revoke) => format!("lease revoke {:016x}", revoke.id),
-        Command::Auth(auth) => describe_auth(&auth.change?),
-        Command::Messaging(command) if !command.expires_streams => {
-            let targets = command.request?.operations.into_iter().filter_map(|operation| operation.target);
-            let operations = targets
-                .map(messaging::describe)
-                .map(|(kind, name, action)| format!("{kind} {} {action}", escape(name)));
-            list(operations.collect())
-        }
-        // The cluster issues the others by itself.
-        _ => return None,
-    };
-    Some((write, user_of(author)))
-}
-
-fn user_of(author: Option<Author>) -> Option<String> {
-    author.map(|author| escape(author.user)).filter(|user| !user.is_empty())
-}
-
-fn describe_delete(delete: &DeleteRangeRequest) -> String {
-    match &delete.range_end[..] {
-        [] => format!("del {}", escape(&delete.key)),
-        [0] => format!("del from {} on", escape(&delete.key)),
-        end => format!("del from {} before {}", escape(&delete.key), escape(end)),
-    }
-}
-
-fn describe_txn(txn: &TxnRequest) -> String {
-    let writes = |operations: &[RequestOp]| {
-        let described = operations.iter().filter_map(|operation| match operation.request.as_ref()? {
-            Request::RequestPut(put) => Some(format!("put {}", escape(&put.key))),
-            Request::RequestDeleteRange(delete) => Some(describe_delete(delete)),
-            Request::RequestTxn(txn) => Some(describe_txn(txn)),
-            Request::RequestRange(_) => None,
-        });
-        list(described.collect())
+/// Replays the archive, and prints each entry that changes `key`. Returns the entries that cannot be replayed.
+fn list_changes(
+    args: &Args,
+    reader: &Reader,
+    since: SystemTime,
+    key: &str,
+) -> Result<Vec<RangeInclusive<u64>>> {
+    let ranges = reader.ranges().map_err(failure)?;
+    let request =
+        RangeRequest { key: key.as_bytes().to_vec().into(), keys_only: true, ..RangeRequest::default() };
+    let changed_at = |machine: &Machine| match machine.range(&request) {
+        Ok(found) => Ok(found.kvs.first().map(|it| it.mod_revision)),
+        Err(error) => Err(Failure::usage(format!("--key: {error}"))),
     };
 
-    match (writes(&txn.success), writes(&txn.failure)) {
-        (then, otherwise) if otherwise.is_empty() => format!("txn [{then}]"),
-        (then, otherwise) => format!("txn [{then}] else [{otherwise}]"),
-    }
-}
+    for range in
+        ranges.iter().filter(|range| range.last_time >= since && range.first_index < range.last_index)
+    {
+        let mut replay =
+            Replay::begin(reader, reader.last_backup_by(since).clamp(range.first_index, range.last_index))?;
+        let mut before = changed_at(&replay.machine)?;
 
-fn describe_auth(change: &Change) -> String {
-    let (action, name) = match change {
-        Change::Enable(_) => return "auth enable".to_owned(),
-        Change::Disable(_) => return "auth disable".to_owned(),
-        Change::UserGrantRole(it) => {
-            return format!("user grant-role {} {}", escape(&it.user), escape(&it.role));
-        }
-        Change::UserRevokeRole(it) => {
-            return format!("user revoke-role {} {}", escape(&it.name), escape(&it.role));
-        }
-        Change::UserAdd(it) => ("user add", &it.name),
-        Change::UserDelete(it) => ("user delete", &it.name),
-        Change::UserPassword(it) => ("user passwd", &it.name),
-        Change::RoleAdd(it) => ("role add", &it.name),
-        Change::RoleDelete(it) => ("role delete", &it.role),
-        Change::RoleGrantPermission(it) => ("role grant-permission", &it.name),
-        Change::RoleRevokePermission(it) => ("role revoke-permission", &it.role),
-        Change::LogOut(it) => ("log out", &it.name),
+        replay.run_to(reader, range.last_index, &mut |machine, segment, entry| {
+            let after = changed_at(machine)?;
+            if after != before {
+                // Only the clock changes a key without a client.
+                let (write, user) =
+                    describe(entry.payload.clone()).unwrap_or(("its lease expires".into(), None));
+                let effect = if after.is_some() { "written" } else { "deleted" };
+                let write = format!("{} is {effect}: {write}", escape(key));
+                client::try_print(
+                    line(args, since, segment, entry, &write, user).unwrap_or_default().as_bytes(),
+                )?;
+            }
+            before = after;
+            Ok(())
+        })?;
+    }
+
+    // A gap ends with the next range, or with the archive.
+    let ends = ranges.iter().skip(1).map(|next| (next.first_index, next.first_time));
+    let ends = ends.chain([(reader.last_index(), SystemTime::now().max(since))]);
+    let gap_after = |(range, (last, time)): (&Range, (u64, SystemTime))| {
+        (range.last_index < last && time >= since).then_some(range.last_index + 1..=last)
     };
-    format!("{action} {}", escape(name))
+    Ok(ranges.iter().zip(ends).filter_map(gap_after).collect())
 }
 
-fn list(mut operations: Vec<String>) -> String {
-    if operations.len() > MAX_OPERATIONS {
-        let more = operations.len() - MAX_OPERATIONS;
-        operations.truncate(MAX_OPERATIONS);
-        operations.push(format!("{more} more"));
+/// Returns the line for an entry, unless it is from before `since`.
+fn line(
+    args: &Args,
+    since: SystemTime,
+    segment: &Segment,
+    entry: &Entry,
+    write: &str,
+    user: Option<String>,
+) -> Option<String> {
+    let index = entry.id.index;
+    let time = segment.time_of(index);
+    if time.is_some_and(|time| time < since) {
+        return None;
     }
-    operations.join(", ")
+
+    let time = time.map(time::show);
+    let is_exact = !segment.is_uncertain(index);
+    if args.source.json {
+        let fields = json!({ "index": index.0, "time": time, "time_is_exact": is_exact, "user": user, "write": write });
+        return Some(format!("{fields}\n"));
+    }
+
+    let time = match time {
+        Some(time) if is_exact => time,
+        Some(time) => format!("before {time}"),
+        None => "at an unknown time".to_owned(),
+    };
+    let user = user.map(|user| format!("  (by {user})")).unwrap_or_default();
+    Some(format!("{index}  {time}  {write}{user}\n"))
 }

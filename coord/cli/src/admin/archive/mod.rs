@@ -1,5 +1,6 @@
 //! `quorate archive`: works with the continuous backup that `serve --archive` keeps.
 
+mod describe;
 mod log;
 pub(super) mod replay;
 pub(super) mod time;
@@ -15,16 +16,16 @@ use crate::{Failure, Result, client};
 const EXAMPLES: &str = "\
 URL is what the nodes have as --archive: a directory, or s3://BUCKET/PREFIX with the
 parameters region and endpoint. S3's credentials come from AWS_ACCESS_KEY_ID and
-AWS_SECRET_ACCESS_KEY, or from the machine's role. The key comes from
---archive-key-file or QUORATE_ARCHIVE_KEY. The archive is never modified.
+AWS_SECRET_ACCESS_KEY, from a profile in ~/.aws, or from the machine's role. The key
+comes from --archive-key-file or QUORATE_ARCHIVE_KEY. The archive is never modified.
 
 Examples:
   (umask 077; quorate archive key > archive.key)
   quorate serve --data DIR --archive /mnt/archive --archive-key-file archive.key
   quorate archive check /mnt/archive --archive-key-file archive.key
   quorate archive log 's3://backups/coord?region=eu-west-1' --since '10m ago'
-  quorate restore /mnt/archive --until 2027-01-04T09:30:00Z --data ./restored \\
-      --bump-revision 1000000000 --mark-compacted";
+  quorate archive log /mnt/archive --key /orders/17
+  quorate restore /mnt/archive --until 2027-01-04T09:30:00Z --data ./restored";
 
 /// `quorate archive`.
 #[derive(Debug, clap::Args)]
@@ -96,17 +97,18 @@ fn check(source: &Source, list_only: bool) -> Result {
     let mut first_problem = None;
     for mut reader in Reader::open_all(&source.open()?).map_err(failure)? {
         let cluster = format!("{:016x}", reader.cluster());
+        let ranges = reader.ranges().map_err(failure)?;
+        let bytes = reader.stored_bytes().map_err(failure)?;
         if !source.json {
-            let mut text =
-                format!("cluster    {cluster}\nsize       {}\n", client::size(reader.stored_bytes()));
-            text.extend(reader.ranges().iter().map(|range| format!("restores   {range}\n")));
+            let mut text = format!("cluster    {cluster}\nsize       {}\n", client::size(bytes));
+            text.extend(ranges.iter().map(|range| format!("restores   {range}\n")));
             client::print(text.as_bytes())?;
         }
 
         let checked = if list_only {
             reader.check_names()
         } else {
-            let mut progress = Progress::new("verifying", reader.stored_bytes(), ());
+            let mut progress = Progress::new("verifying", bytes, ());
             reader.verify(&mut |bytes| _ = progress.advance(bytes as usize))
         };
         let problem = checked.err().map(|error| error.to_string());
@@ -114,8 +116,8 @@ fn check(source: &Source, list_only: bool) -> Result {
         if source.json {
             client::print_json(&json!({
                 "cluster": cluster,
-                "bytes": reader.stored_bytes(),
-                "ranges": reader.ranges().iter().map(range_json).collect::<Vec<_>>(),
+                "bytes": bytes,
+                "ranges": ranges.iter().map(range_json).collect::<Vec<_>>(),
                 "verified": !list_only && problem.is_none(),
                 "problem": problem,
             }))?;

@@ -1,10 +1,13 @@
-//! Rebuilds the server's state at a moment of an archive, for `quorate restore`.
+//! Rebuilds the server's state at a moment of an archive.
 
 use std::time::SystemTime;
 
-use quorate::archive::{Archive, Moment, Reader};
+use quorate::{
+    Error,
+    archive::{Archive, Moment, Reader, Segment},
+};
 use quorate_coord_machine::Machine;
-use quorate_core::{GroupId, NodeId, Run, Snapshot, StateMachine as _, driver::internal::apply_entry};
+use quorate_core::{Entry, GroupId, NodeId, Run, Snapshot, StateMachine as _, driver::internal::apply_entry};
 use quorate_storage_redb::{ArchiveHeader, Identity};
 use serde_json::{Value, json};
 
@@ -24,20 +27,9 @@ pub(in crate::admin) struct Restored {
 pub(in crate::admin) fn load(archive: &Archive, moment: Moment) -> Result<(Machine, Restored)> {
     let reader = Reader::open(archive).map_err(failure)?;
     let index = reader.index_of(moment).map_err(failure)?;
-    let backup = reader.backup_for(index).map_err(failure)?;
-    if backup.is_application {
-        return Err(of_application());
-    }
-
-    let mut at = backup.snapshot.clone();
-    let backup_time = backup.time;
-    let mut machine = Machine::new();
-    let loaded = machine.restore(&mut Progress::new("loading the full backup", backup.stored_bytes, backup));
-    loaded.map_err(|error| Failure::new(error.to_string()))?;
-    let time = match at.last.index.0 == index {
-        true => Some(backup_time),
-        false => apply_log(&reader, &mut machine, &mut at, index)?,
-    };
+    let mut replay = Replay::begin(&reader, index)?;
+    replay.run_to(&reader, index, &mut |_, _, _| Ok(()))?;
+    let Replay { machine, at, time } = replay;
 
     let identity = Identity { cluster: reader.cluster().into(), node: NodeId(1) };
     let header = ArchiveHeader { identity, group: GroupId::default(), snapshot: at };
@@ -46,37 +38,73 @@ pub(in crate::admin) fn load(archive: &Archive, moment: Moment) -> Result<(Machi
     Ok((machine, restored))
 }
 
-/// Applies the entries after `at` up to `last`. Returns the time of the last one.
-fn apply_log(
-    reader: &Reader,
-    machine: &mut Machine,
-    at: &mut Snapshot,
-    last: u64,
-) -> Result<Option<SystemTime>> {
-    let mut segments = reader.segments_after(at.last.index.0, Some(at.last.term.0));
-    let mut progress = Progress::new("replaying the log", segments.stored_bytes_through(last), ());
-    let mut time = None;
+/// The server's state at an entry.
+pub(super) struct Replay {
+    pub(super) machine: Machine,
+    at: Snapshot,
+    time: Option<SystemTime>,
+}
 
-    while at.last.index.0 < last {
-        let ended = || Failure::new(format!("the archive ends at index {}", at.last.index));
-        let segment = segments.next().ok_or_else(ended)?.map_err(failure)?;
+impl Replay {
+    /// Loads the newest intact full backup from which `index` can be reached.
+    pub(super) fn begin(reader: &Reader, index: u64) -> Result<Self> {
+        let loaded = reader.load(Some(index), |mut backup| {
+            if backup.is_application {
+                return Ok(None);
+            }
+            if let Some(why) = backup.passed_over.pop() {
+                eprintln!("warning: {why}. An earlier full backup and the log take its place");
+            }
 
-        for entry in segment.runs.iter().flat_map(Run::entries).take_while(|entry| entry.id.index.0 <= last) {
-            let applied = apply_entry(machine, &entry, &mut at.membership, false);
-            applied.map_err(|error| {
-                Failure::new(format!("can't apply the entry at index {}: {error}", entry.id.index))
-            })?;
-            at.last = entry.id;
-        }
-
-        // Compacted history would otherwise stay in memory.
-        while !machine.is_tidy() {
-            machine.tidy();
-        }
-        time = segment.time_of(at.last.index);
-        progress.advance(segment.stored_bytes as usize);
+            let (at, time) = (backup.snapshot.clone(), Some(backup.time));
+            let mut machine = Machine::new();
+            let loaded =
+                machine.restore(&mut Progress::new("loading the full backup", backup.stored_bytes, backup));
+            loaded.map_err(|error| Error::Backup(error.to_string()))?;
+            Ok(Some(Self { machine, at, time }))
+        });
+        loaded.map_err(failure)?.ok_or_else(of_application)
     }
-    Ok(time)
+
+    /// Applies the entries up to `last`, and calls `observe` after each.
+    pub(super) fn run_to(
+        &mut self,
+        reader: &Reader,
+        last: u64,
+        observe: &mut dyn FnMut(&Machine, &Segment, &Entry) -> Result,
+    ) -> Result {
+        let Self { machine, at, time } = self;
+        if at.last.index.0 == last {
+            return Ok(());
+        }
+
+        let mut segments = reader.segments_after(at.last.index.0, Some(at.last.term.0)).map_err(failure)?;
+        let mut progress = Progress::new("replaying the log", segments.stored_bytes_through(last), ());
+
+        while at.last.index.0 < last {
+            let ended = || Failure::new(format!("the archive ends at index {}", at.last.index));
+            let segment = segments.next().ok_or_else(ended)?.map_err(failure)?;
+
+            for entry in
+                segment.runs.iter().flat_map(Run::entries).take_while(|entry| entry.id.index.0 <= last)
+            {
+                let applied = apply_entry(machine, &entry, &mut at.membership, false);
+                applied.map_err(|error| {
+                    Failure::new(format!("can't apply the entry at index {}: {error}", entry.id.index))
+                })?;
+                at.last = entry.id;
+                observe(machine, &segment, &entry)?;
+            }
+
+            // Compacted history would otherwise stay in memory.
+            while !machine.is_tidy() {
+                machine.tidy();
+            }
+            *time = segment.time_of(at.last.index);
+            progress.advance(segment.stored_bytes as usize);
+        }
+        Ok(())
+    }
 }
 
 impl Restored {

@@ -1,15 +1,17 @@
-//! A bucket in memory whose calls are slow, fail, and take effect after they have timed out.
+//! A bucket in memory whose calls are slow, fail, and take effect after they have timed out. It has the [`Quirks`] of real
+//! ones.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     future::ready,
     sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
-use quorate::archive::{Archive, Bucket, Cipher, Listed};
+use quorate::archive::{Archive, Bucket, Cipher, Extent, Listed};
 use quorate_runtime_tokio::BoxFuture;
 
+use super::quirks::{Quirks, Store};
 use crate::{
     real::env::{Flag, Run, lock, sleep},
     rng::{Purpose, Rng},
@@ -21,11 +23,13 @@ pub(super) const DELETED: &str = "objects pruned";
 /// How long a call hangs before it fails, in µs.
 const TIMEOUT: u64 = 2_000_000;
 
-type Objects = BTreeMap<String, Bytes>;
+/// Over a slow link, an object of this size arrives only with more patience than a first attempt has.
+const LARGE_BYTES: usize = 1 << 10;
 
 #[derive(Clone)]
 pub(super) struct Service {
-    objects: Arc<Mutex<Objects>>,
+    pub(super) store: Arc<Mutex<Store>>,
+    pub(super) quirks: Quirks,
     /// `None` for a copy that is read outside the simulation, and answers at once.
     faults: Option<Arc<Faults>>,
 }
@@ -51,7 +55,7 @@ enum Fate {
 }
 
 impl Service {
-    pub(super) fn new(run: &Arc<Run>) -> Self {
+    pub(super) fn new(run: &Arc<Run>, quirks: Quirks) -> Self {
         let mut rng = run.rng(Purpose::Disk);
         let faults = Faults {
             run: run.clone(),
@@ -61,7 +65,7 @@ impl Service {
             down_until: Mutex::default(),
             has_pruned: Flag::default(),
         };
-        Self { objects: Arc::default(), faults: Some(Arc::new(faults)) }
+        Self { store: Arc::default(), quirks, faults: Some(Arc::new(faults)) }
     }
 
     pub(super) fn archive(&self) -> Archive {
@@ -70,7 +74,27 @@ impl Service {
 
     /// Returns the archive as it is now.
     pub(super) fn copy(&self) -> Archive {
-        Self { objects: Arc::new(Mutex::new(lock(&self.objects).clone())), faults: None }.archive()
+        self.with_objects(lock(&self.store).objects.clone())
+    }
+
+    /// Returns it without the objects that are damaged.
+    pub(super) fn sound_copy(&self) -> Archive {
+        self.with_objects(lock(&self.store).sound())
+    }
+
+    /// Returns it as if nothing had ever been deleted or damaged.
+    pub(super) fn unharmed_copy(&self) -> Archive {
+        self.with_objects(lock(&self.store).uploaded.clone())
+    }
+
+    fn with_objects(&self, objects: BTreeMap<String, Bytes>) -> Archive {
+        let store = Arc::new(Mutex::new(Store { objects, ..Store::default() }));
+        Self { store, quirks: self.quirks, faults: None }.archive()
+    }
+
+    /// Returns `true` with this probability, until the faults stop.
+    fn happens(&self, probability: f64) -> bool {
+        self.faults.as_ref().is_some_and(|it| !it.run.calm.is_set() && lock(&it.rng).chance(probability))
     }
 
     pub(super) fn has_pruned(&self) -> bool {
@@ -79,10 +103,10 @@ impl Service {
 
     fn call<T: Send + 'static>(
         &self,
-        effect: impl FnOnce(&mut Objects) -> T + Send + 'static,
+        effect: impl FnOnce(&mut Store) -> Result<T, String> + Send + 'static,
     ) -> BoxFuture<Result<T, String>> {
-        let objects = self.objects.clone();
-        let Some(faults) = &self.faults else { return Box::pin(ready(Ok(effect(&mut lock(&objects))))) };
+        let store = self.store.clone();
+        let Some(faults) = &self.faults else { return Box::pin(ready(effect(&mut lock(&store)))) };
         let (fate, latency) = faults.draw();
         faults.run.add_named(FAILED, (fate != Fate::Succeeds).into());
 
@@ -91,13 +115,13 @@ impl Service {
         faults.run.spawn(async move {
             sleep(if fate == Fate::ArrivesLate { 2 * TIMEOUT } else { latency }).await;
             if fate != Fate::IsRefused {
-                let _caller_has_left = respond.send(effect(&mut lock(&objects)));
+                let _caller_has_left = respond.send(effect(&mut lock(&store)));
             }
         });
 
         Box::pin(async move {
             match fate {
-                Fate::Succeeds => return response.await.map_err(|_| "the run has ended".to_owned()),
+                Fate::Succeeds => return response.await.map_err(|_| "the run has ended".to_owned())?,
                 Fate::IsRefused | Fate::LosesResponse => sleep(2 * latency).await,
                 Fate::ArrivesLate => sleep(TIMEOUT).await,
             }
@@ -140,25 +164,46 @@ impl Bucket for Service {
         "bucket".to_owned()
     }
 
-    fn put(&self, name: &str, contents: Bytes) -> BoxFuture<Result<(), String>> {
+    fn put(&self, name: &str, contents: Bytes, doublings: u32) -> BoxFuture<Result<(), String>> {
         self.faults.as_ref().inspect(|faults| faults.run.note(|| format!("upload of {name}")));
         let name = name.to_owned();
-        self.call(move |objects| drop(objects.insert(name, contents)))
+        let is_too_slow = self.quirks.has_slow_link && contents.len() > LARGE_BYTES && doublings == 0;
+        let is_truncated = self.quirks.harms_objects && self.happens(0.03);
+
+        self.call(move |store| {
+            store.check_mounted()?;
+            if is_too_slow {
+                return Err("it has made no progress".to_owned());
+            }
+            store.insert(name, contents, is_truncated);
+            Ok(())
+        })
     }
 
     fn get(&self, name: &str) -> BoxFuture<Result<Option<Bytes>, String>> {
         let name = name.to_owned();
-        self.call(move |objects| objects.get(&name).cloned())
+        self.call(move |store| store.check_mounted().map(|()| store.objects.get(&name).cloned()))
     }
 
-    fn list(&self, folder: &str, after: Option<&str>) -> BoxFuture<Result<Vec<Listed>, String>> {
-        let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
-        let after = after.unwrap_or_default().to_owned();
-        self.call(move |objects| {
-            let chosen = objects.iter().rev().filter(|(name, _)| name.starts_with(&prefix) && **name > after);
-            chosen
-                .map(|(name, contents)| Listed { name: name.clone(), bytes: contents.len() as u64 })
-                .collect()
+    fn folders(&self) -> BoxFuture<Result<Vec<String>, String>> {
+        self.call(|store| {
+            let folders = store.visible().filter_map(|(name, _)| Some(name.split_once('/')?.0.to_owned()));
+            Ok(BTreeSet::from_iter(folders).into_iter().collect())
+        })
+    }
+
+    fn list(&self, folder: &str, after: &str, extent: Extent) -> BoxFuture<Result<Vec<Listed>, String>> {
+        let (prefix, after) = (format!("{folder}/"), after.to_owned());
+        let limit = if extent == Extent::Page { self.quirks.page } else { usize::MAX };
+
+        self.call(move |store| {
+            let chosen =
+                store.visible().filter(|(name, _)| name.starts_with(&prefix) && **name > after).take(limit);
+            let mut listed = Vec::from_iter(
+                chosen.map(|(name, it)| Listed { name: name.clone(), bytes: it.len() as u64 }),
+            );
+            listed.reverse();
+            Ok(listed)
         })
     }
 
@@ -173,7 +218,14 @@ impl Bucket for Service {
                 faults.has_pruned.set();
             }
         }
-        self.call(move |objects| objects.retain(|name, _| !names.contains(name)))
+
+        // Objects are deleted one by one, so a failure leaves some.
+        let count = if self.happens(self.quirks.refused_deletions) { names.len() / 2 } else { names.len() };
+        self.call(move |store| {
+            store.check_mounted()?;
+            store.objects.retain(|name, _| !names[..count].contains(name));
+            if count < names.len() { Err("the object is locked".to_owned()) } else { Ok(()) }
+        })
     }
 
     fn is_simulated(&self) -> bool {
@@ -181,7 +233,7 @@ impl Bucket for Service {
     }
 }
 
-/// Real encryption draws random numbers, which would make a run irreproducible.
+/// Real encryption draws random numbers, which would make a run irreproducible. This only detects a truncation.
 struct Plaintext;
 
 impl Cipher for Plaintext {
@@ -190,10 +242,14 @@ impl Cipher for Plaintext {
     }
 
     fn encrypt(&self, pieces: &[Bytes]) -> Result<Vec<u8>, String> {
-        Ok(pieces.concat())
+        let mut object = pieces.concat();
+        object.extend(object.len().to_le_bytes());
+        Ok(object)
     }
 
     fn decrypt(&self, _: usize, object: &[u8]) -> Result<Vec<u8>, String> {
-        Ok(object.to_vec())
+        let whole =
+            object.split_last_chunk().filter(|(contents, length)| **length == contents.len().to_le_bytes());
+        Ok(whole.ok_or("it is truncated")?.0.to_vec())
     }
 }

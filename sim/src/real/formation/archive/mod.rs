@@ -5,10 +5,13 @@
 //! - `restore`: Each moment that the archive offers has the hash that the cluster had there, also after a backup of it.
 //! - `time`: A restore to a time has no later entry, and lacks none from much earlier. Otherwise it is refused.
 //! - `retention`: Nothing is deleted that a moment within the retention needs.
-//! - `liveness`: Once the faults have stopped, the last entry can be restored.
+//! - `status`: Whatever a status [calls restorable](claims) is, and it reports no loss without one.
+//! - `liveness`: Once the faults have stopped, the last entry can be restored, and the statuses leave out what is lost.
 
 mod bucket;
+mod claims;
 mod notes;
+mod quirks;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,13 +29,7 @@ use quorate::{
 };
 use quorate_core::LogId;
 
-use super::{
-    disk::true_time,
-    hosts::World,
-    node::AnyNode,
-    operator::{self, POLL},
-    plan::Plan,
-};
+use super::{disk::true_time, hosts::World, node::AnyNode, operator, plan::Plan};
 use crate::{
     check::violation::Broken,
     real::env::{Flag, Run, lock, sleep},
@@ -40,6 +37,7 @@ use crate::{
 };
 use bucket::Service;
 use notes::{Command, InMemory, OnTables};
+use quirks::Quirks;
 
 // The workload's own counters.
 const RESTORED: &str = "moments restored";
@@ -88,15 +86,19 @@ impl Facts {
 }
 
 pub(super) async fn play(run: Arc<Run>, plan: Plan) {
-    for name in [RESTORED, GAPS, RESOLVED_TIMES, REFUSED_TIMES, PANICKED, bucket::FAILED, bucket::DELETED] {
+    let own = [RESTORED, GAPS, RESOLVED_TIMES, REFUSED_TIMES, PANICKED];
+    for name in own.into_iter().chain([bucket::FAILED, bucket::DELETED, quirks::HARMED, claims::CLAIMS]) {
         run.add_named(name, 0);
     }
     run.note(|| format!("{plan:?}"));
     let mut rng = run.rng(Purpose::Operator);
-    let retention = Duration::from_secs(rng.pick(&[7, 14, 3600]));
-    let service = Service::new(&run);
-    let archive =
-        service.archive().interval(Duration::from_millis(rng.pick(&[100, 500]))).retention(retention);
+    let retention = Duration::from_secs(rng.pick(&[7, 14, 140, 3600]));
+    let interval = rng.pick(&[100, 100, 500]);
+    let quirks = Quirks::draw(&mut rng, interval == 100);
+    run.note(|| format!("{quirks:?}, every {interval} ms for {retention:?}"));
+
+    let service = Service::new(&run, quirks);
+    let archive = service.archive().interval(Duration::from_millis(interval)).retention(retention);
 
     let facts = Arc::<Mutex<Facts>>::default();
     let has_tables = plan.has_tables;
@@ -110,6 +112,8 @@ pub(super) async fn play(run: Arc<Run>, plan: Plan) {
     world.until_formed().await;
 
     world.start_faults();
+    run.spawn(quirks::meddle(run.clone(), service.clone()));
+    run.spawn(claims::watch(world.clone(), service.clone()));
     let done = Arc::new(Flag::default());
     for _ in 0..3 {
         let (done, client) = (done.clone(), client(world.clone()));
@@ -120,16 +124,17 @@ pub(super) async fn play(run: Arc<Run>, plan: Plan) {
     let before_check = rng.below(world.plan.duration);
     sleep(before_check).await;
     let mut auditor = Auditor { run: run.clone(), facts, rng, has_tables };
-    auditor.audit(&service.copy());
+    auditor.audit(&service);
     sleep(world.plan.duration - before_check).await;
     run.note(|| "the faults stop".to_owned());
     run.calm.set();
 
     world.within_patience("the cluster has not recovered", operator::until_whole(&world)).await;
     done.set();
-    world.within_patience("the archive has not caught up", auditor.until_complete(&service)).await;
-    auditor.audit(&service.copy());
+    world.within_patience("the archive has not caught up", auditor.until_complete(&world, &service)).await;
+    auditor.audit(&service);
     auditor.check_whole(&service, retention);
+    run.add_named(quirks::HARMED, lock(&service.store).harmed);
     world.within_patience("the nodes have not shut down", world.stop()).await;
 }
 
@@ -220,19 +225,27 @@ struct Auditor {
 type Restored = (u64, [Option<u64>; 2]);
 
 impl Auditor {
-    async fn until_complete(&self, service: &Service) {
+    async fn until_complete(&self, world: &World, service: &Service) {
         // The last timers fire meanwhile.
         sleep(3_000_000).await;
         let last = lock(&self.facts).steps.last_key_value().map_or(0, |(index, _)| *index);
-        let is_complete =
-            || service.copy().ranges().is_ok_and(|all| all.last().is_some_and(|it| it.last_index >= last));
-        while !is_complete() {
-            sleep(10 * POLL).await;
+        let claimed = claims::until_settled(world, service, last).await;
+
+        let archive = service.copy();
+        for index in claimed.iter().flat_map(|range| [range.first_index, range.last_index]) {
+            let restored = self.restore(&archive, Moment::Index(index));
+            let restored =
+                restored.map_err(|error| Broken("status", format!("index {index} of {claimed:?}: {error}")));
+            if let Err(Broken(invariant, what)) = restored.and_then(|restored| self.check_hash(restored)) {
+                self.run.fail(invariant, what);
+            }
         }
     }
 
-    fn audit(&mut self, archive: &Archive) {
-        let ranges = match archive.ranges() {
+    /// Whatever the intact objects cover must be restored from among the damaged ones.
+    fn audit(&mut self, service: &Service) {
+        let (archive, sound) = (service.copy(), service.sound_copy());
+        let ranges = match sound.ranges() {
             Ok(ranges) => ranges,
             Err(error) if error.to_string().contains("holds no archive") => Vec::new(),
             Err(error) => return self.run.fail("restore", format!("the archive cannot be listed: {error}")),
@@ -241,7 +254,7 @@ impl Auditor {
             return;
         }
 
-        let checked = self.check_index(archive, &ranges).and_then(|()| self.check_time(archive, &ranges));
+        let checked = self.check_index(&archive, &ranges).and_then(|()| self.check_time(&sound, &ranges));
         if let Err(Broken(invariant, what)) = checked {
             self.run.fail(invariant, what);
         }
@@ -296,7 +309,7 @@ impl Auditor {
         let end = match reader.index_of(Moment::Time(UNIX_EPOCH + time)) {
             Ok(end) => end,
             Err(Error::Backup(why)) if why.contains("at unknown times") => return Ok(false),
-            Err(error) => return Err(Broken("time", format!("{time:?} of {reader}: {error}"))),
+            Err(error) => return Err(Broken("time", format!("{time:?} of {reader:?}: {error}"))),
         };
 
         let is_wrong = |&(index, committed): &(u64, Duration)| match index <= end {
@@ -328,6 +341,10 @@ impl Auditor {
         let archive = service.copy();
         let ranges = archive.ranges().unwrap_or_default();
         self.run.add_named(GAPS, ranges.len().saturating_sub(1) as u64);
+        if lock(&service.store).harmed > 0 {
+            return;
+        }
+
         if let Err(error) = archive.verify()
             && !(ranges.len() > 1 && error.to_string().contains("are missing"))
         {

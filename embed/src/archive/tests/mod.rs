@@ -1,11 +1,13 @@
-//! What an archive records about times and failed steps, while nodes are slow. These tests run in virtual time.
+//! What an archive records about times and failed steps while nodes are slow. These tests run in virtual time.
+
+mod audit;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     future::ready,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, SystemTime},
 };
@@ -18,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Archive, Bucket, Cipher, Listed, Moment, Reader, Segment,
+    Archive, Bucket, Cipher, Extent, Listed, Moment, Reader, Segment,
     format::Mark,
     names::{BackupId, Name, SegmentName, system_time},
 };
@@ -32,10 +34,16 @@ use crate::{
 
 const SECOND: Duration = Duration::from_secs(1);
 
+/// The number of objects in a page of a listing.
+const PAGE: usize = 100;
+
 #[derive(Default)]
 struct Memory {
     objects: Mutex<BTreeMap<String, Bytes>>,
     is_full: AtomicBool,
+    /// The pages that have been listed, and the parts that have been read.
+    pages: AtomicUsize,
+    parts_read: AtomicUsize,
 }
 
 impl Bucket for Memory {
@@ -43,7 +51,7 @@ impl Bucket for Memory {
         "memory".to_owned()
     }
 
-    fn put(&self, name: &str, contents: Bytes) -> BoxFuture<Result<(), String>> {
+    fn put(&self, name: &str, contents: Bytes, _: u32) -> BoxFuture<Result<(), String>> {
         if self.is_full.load(Relaxed) {
             return Box::pin(ready(Err("it is full".to_owned())));
         }
@@ -52,13 +60,23 @@ impl Bucket for Memory {
     }
 
     fn get(&self, name: &str) -> BoxFuture<Result<Option<Bytes>, String>> {
+        self.parts_read.fetch_add(name.contains("/parts/").into(), Relaxed);
         Box::pin(ready(Ok(self.objects.lock().unwrap().get(name).cloned())))
     }
 
-    fn list(&self, folder: &str, after: Option<&str>) -> BoxFuture<Result<Vec<Listed>, String>> {
+    fn folders(&self) -> BoxFuture<Result<Vec<String>, String>> {
+        let folders =
+            BTreeSet::from_iter(self.objects.lock().unwrap().keys().map(|name| name[..16].to_owned()));
+        Box::pin(ready(Ok(folders.into_iter().collect())))
+    }
+
+    fn list(&self, folder: &str, after: &str, extent: Extent) -> BoxFuture<Result<Vec<Listed>, String>> {
         let objects = self.objects.lock().unwrap();
-        let chosen =
-            objects.iter().filter(|(name, _)| name.starts_with(folder) && Some(name.as_str()) > after);
+        let chosen = objects.iter().filter(|(name, _)| name.starts_with(folder) && name.as_str() > after);
+        let chosen = Vec::from_iter(chosen.take(if extent == Extent::Page { PAGE } else { usize::MAX }));
+        self.pages.fetch_add(chosen.len().div_ceil(PAGE).max(1), Relaxed);
+
+        let chosen = chosen.into_iter();
         let listed = chosen.map(|(name, bytes)| Listed { name: name.clone(), bytes: bytes.len() as u64 });
         Box::pin(ready(Ok(listed.collect())))
     }
@@ -103,12 +121,12 @@ fn index_at(archive: &Archive, time: SystemTime) -> Option<u64> {
 #[tokio::test]
 async fn objects_have_format_2_and_those_of_format_1_are_read() {
     let objects = archive_of(&[]).await.objects;
-    let name = Name::Segment(SegmentName { first: 2, last: 2, time: 1, key: 1 });
+    let name = Name::Segment(SegmentName { first: 2, last: 2, time: 1, key: 1, bytes: None });
     let with_format = |format: u32| Bytes::from(format!("quorate archive {format}\n{}\nx", name.text(1)));
     assert_eq!(objects.seal(1, name, vec!["x".into()]).await.unwrap(), with_format(2));
 
     for (format, is_known) in [(1, true), (2, true), (3, false)] {
-        objects.put(1, name, with_format(format)).await.unwrap();
+        objects.put(1, name, with_format(format), 0).await.unwrap();
         assert_eq!(objects.get(1, name).await.is_ok(), is_known, "format {format}");
     }
 }
@@ -117,7 +135,7 @@ async fn objects_have_format_2_and_those_of_format_1_are_read() {
 async fn add_chain(archive: &Archive, index: u64, second: u64, segments: &[&[(u64, u64)]]) {
     let put = async |name, pieces| {
         let object = archive.objects.seal(1, name, pieces).await.unwrap();
-        archive.objects.put(1, name, object).await.unwrap();
+        archive.objects.put(1, name, object, 0).await.unwrap();
     };
     put(Name::Manifest(BackupId { index, time: second * 1_000_000, node: 1, key: 1 }, 0), Vec::new()).await;
 
@@ -133,7 +151,7 @@ async fn add_chain(archive: &Archive, index: u64, second: u64, segments: &[&[(u6
 
         let runs = vec![Run::commands(Term(1), Index(first), &vec!["x"; marks.len()]).unwrap()];
         let segment = Segment { runs, marks, ..Segment::default() };
-        put(Name::Segment(SegmentName { first, last, time, key: 1 }), segment.encode()).await;
+        put(Name::Segment(SegmentName { first, last, time, key: 1, bytes: None }), segment.encode()).await;
         first = last + 1;
     }
 }
@@ -166,6 +184,25 @@ async fn hearing_of_one_entry_late_does_not_date_the_next() {
         let archive = archive_of(segments).await;
         assert_eq!(index_at(&archive, system_time(second * 1_000_000)), expected, "{second} in {segments:?}");
     }
+}
+
+#[tokio::test]
+async fn a_damaged_segment_is_replaced_by_one_that_overlaps_it() {
+    let archive = archive_of(&[&[(101, 101)], &[(102, 102)], &[(103, 103)]]).await;
+    let damage = async |first, last, time: u64| {
+        let name = Name::Segment(SegmentName { first, last, time: time * 1_000_000, key: 1, bytes: None });
+        archive.objects.put(1, name, "damaged".into(), 0).await.unwrap();
+    };
+    let read = || {
+        let segments = Reader::open(&archive).unwrap().segments_after(1, None).unwrap();
+        segments.map(|it| it.map(|segment| segment.runs[0].last().0)).collect::<Result<Vec<_>, _>>()
+    };
+
+    damage(2, 3, 102).await;
+    assert_eq!(read().unwrap(), [2, 3, 4]);
+    assert_eq!(index_at(&archive, system_time(101_000_000)), Some(2));
+    damage(3, 3, 102).await;
+    assert!(read().unwrap_err().to_string().contains("up to index 2"));
 }
 
 #[tokio::test]
@@ -261,9 +298,13 @@ struct Site {
 
 impl Site {
     async fn start() -> Self {
+        Self::start_with(|archive| archive).await
+    }
+
+    async fn start_with(configure: fn(Archive) -> Archive) -> Self {
         let began = (SystemTime::now(), Instant::now());
         let bucket = Arc::<Memory>::default();
-        let archive = Archive::on(bucket.clone(), Arc::new(Plaintext));
+        let archive = configure(Archive::on(bucket.clone(), Arc::new(Plaintext)));
         let (answer_delays, work_delays) = (Delays::default(), Delays::default());
 
         let shared = (archive.clone(), answer_delays.clone(), work_delays.clone());
@@ -397,6 +438,6 @@ async fn a_step_that_fails_after_a_rebuild_is_listed_in_its_segment() {
     site.write().await;
 
     let reader = Reader::open(&site.archive).unwrap();
-    let segments = reader.segments_after(reader.first_index().unwrap(), None);
+    let segments = reader.segments_after(reader.first_index().unwrap(), None).unwrap();
     assert_eq!(segments.flat_map(|segment| segment.unwrap().failed).count(), 2);
 }

@@ -1,0 +1,155 @@
+//! What the audit finds, and what it costs.
+
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+
+use tokio::time::sleep;
+
+use super::{SECOND, Site};
+use crate::{
+    archive::{Moment, Reader},
+    env::Status,
+};
+
+/// A check is then due every 6 s, and a full backup every 30 s.
+const INTERVAL: Duration = Duration::from_millis(100);
+const RETENTION: Duration = Duration::from_secs(210);
+
+impl Site {
+    async fn busy() -> Self {
+        Self::start_with(|archive| archive.interval(INTERVAL).retention(RETENTION)).await
+    }
+
+    /// Writes in every interval.
+    async fn write_for(&self, seconds: u32) {
+        let node = self.cluster.node(self.cluster.leader().await);
+        for _ in 0..seconds * 10 {
+            node.propose(false).await.unwrap();
+            sleep(INTERVAL).await;
+        }
+    }
+
+    fn names(&self, folder: &str) -> Vec<String> {
+        self.bucket.objects.lock().unwrap().keys().filter(|name| name.contains(folder)).cloned().collect()
+    }
+
+    async fn statuses(&self) -> [Status; 3] {
+        [
+            self.cluster.node(0).status().await,
+            self.cluster.node(1).status().await,
+            self.cluster.node(2).status().await,
+        ]
+    }
+
+    /// Checks what every node says against the bucket. Returns the number of ranges.
+    async fn check_claims(&self) -> usize {
+        let statuses = self.statuses().await;
+        let held = self.archive.ranges().unwrap();
+        for range in statuses.iter().flat_map(|status| &status.restorable) {
+            let is_held = held
+                .iter()
+                .any(|it| it.first_index <= range.first_index && range.last_index <= it.last_index);
+            assert!(is_held, "{range} is not in {held:?}");
+        }
+        statuses[self.cluster.leader().await].restorable.len()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_requests_do_not_grow_with_the_archive() {
+    let site = Site::busy().await;
+    let pages_in_a_minute = async || {
+        let before = site.bucket.pages.load(Relaxed);
+        site.write_for(60).await;
+        site.bucket.pages.load(Relaxed) - before
+    };
+
+    let first = pages_in_a_minute().await;
+    site.write_for(60).await;
+    let unpruned = pages_in_a_minute().await;
+    assert_eq!(site.bucket.parts_read.load(Relaxed), site.names("/parts/").len());
+
+    site.write_for(120).await;
+    let pruned = pages_in_a_minute().await;
+    assert!(site.names("/log/").len() < 2_500);
+
+    // Each of the two prunings lists what it deletes.
+    assert!(unpruned <= first + 12 && pruned <= first + 12 + 2 * 9, "{first}, {unpruned}, {pruned}");
+    assert_eq!(site.check_claims().await, 1);
+    assert!(site.statuses().await.iter().all(|status| status.problems.is_empty()));
+
+    // A restore to the end lists the root, the manifests, the parts, and the segments of at most one period.
+    let before = site.bucket.pages.load(Relaxed);
+    let reader = Reader::open(&site.archive).unwrap();
+    let last = reader.index_of(Moment::End).unwrap();
+    let backup = reader.load(Some(last), Ok).unwrap();
+    assert!(reader.segments_after(backup.snapshot.last.index.0, None).unwrap().all(|it| it.is_ok()));
+    assert!(site.bucket.pages.load(Relaxed) - before <= 2 + 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_kind_of_object_that_is_lost_or_truncated_is_noticed() {
+    for (folder, is_deleted) in [
+        ("/log/", true),
+        ("/log/", false),
+        ("/parts/", true),
+        ("/parts/", false),
+        ("/full/", true),
+        ("/full/", false),
+    ] {
+        let site = Site::busy().await;
+        site.write_for(30).await;
+        assert_eq!(site.check_claims().await, 1);
+
+        // The segment is from before the newest full backup.
+        let name = site.names(folder).swap_remove(if folder == "/log/" { 100 } else { 0 });
+        let object = site.bucket.objects.lock().unwrap().remove(&name).unwrap();
+        if !is_deleted {
+            site.bucket.objects.lock().unwrap().insert(name.clone(), object.slice(1..));
+        }
+
+        sleep(24 * SECOND).await;
+        for status in site.statuses().await {
+            assert!(status.problem.is_some_and(|it| it.contains("have disappeared")), "{name}");
+        }
+        assert_eq!(site.check_claims().await, if folder == "/log/" { 2 } else { 1 }, "{name}");
+
+        sleep(40 * SECOND).await;
+        assert!(site.statuses().await.iter().all(|status| status.problems.is_empty()), "{name}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gap_in_the_latest_entries_is_repaired_with_a_full_backup() {
+    let site = Site::start_with(|archive| archive.interval(INTERVAL)).await;
+    site.write_for(20).await;
+    let name = site.names("/log/").swap_remove(50);
+    site.bucket.objects.lock().unwrap().remove(&name);
+    assert!(Reader::open(&site.archive).unwrap().index_of(Moment::End).is_err());
+
+    site.write_for(20).await;
+    assert_eq!(site.check_claims().await, 2);
+    assert_eq!(site.names("/full/").len(), 2);
+    Reader::open(&site.archive).unwrap().index_of(Moment::End).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_bucket_is_a_problem_until_the_backups_are_reset() {
+    let mut site = Site::busy().await;
+    site.write_for(1).await;
+    for position in 0..3 {
+        site.cluster.stop(position).await;
+    }
+    site.bucket.objects.lock().unwrap().clear();
+
+    site.cluster.restart(0..3).await.unwrap();
+    site.write_for(10).await;
+    assert!(site.names("").is_empty());
+    for status in site.statuses().await {
+        assert!(status.restorable.is_empty() && status.problem.unwrap().contains("has none of the objects"));
+    }
+
+    site.cluster.node(0).reset_backups().await.unwrap();
+    site.write_for(10).await;
+    assert_eq!(site.check_claims().await, 1);
+    assert!(site.statuses().await.iter().all(|status| status.problems.is_empty()));
+}
