@@ -92,6 +92,10 @@ need_kubernetes() {
     need_conda kube-apiserver kubernetes-server 1.34
 }
 
+need_minio() {
+    need_conda minio minio-server 2025.01.20.14.49.07
+}
+
 # isolated COMMAND...: runs the command as root of a new user namespace, in a network that has only loopback.
 # Every process that it starts ends with it.
 isolated() {
