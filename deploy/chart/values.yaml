@@ -25,6 +25,19 @@ clientTLS:
   # Require client certificates issued by that Secret's ca.crt, in place of a login.
   requireCertificates: false
 
+# Continuous backup: see docs/archive.md.
+archive:
+  # Such as s3://BUCKET/PREFIX?region=REGION. By default there is none.
+  location: ""
+  # A Secret whose keys become variables: QUORATE_ARCHIVE_KEY, and unless the service account has a role,
+  # AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  secretName: ""
+  # A Secret with the ca.crt of the endpoint, if no public CA has issued its certificate.
+  caSecretName: ""
+
+# An existing service account, such as one with a role for the archive's bucket.
+serviceAccountName: ""
+
 # Further flags for `quorate serve`, such as --quota-backend-bytes=1073741824.
 extraArgs: []
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from deploy_archive import LOCATION, expect_archived, secret_variables, start_bucket
 from deploy_containers import image
 from deploy_nodes import (
     DEPLOY,
@@ -89,7 +90,10 @@ class Kubernetes:
 
     def environment_of(self, pod: Any) -> dict[str, str]:
         environment: dict[str, str] = {}
-        for item in pod["spec"]["containers"][0]["env"]:
+        (container,) = pod["spec"]["containers"]
+        for source in container.get("envFrom", []):
+            environment.update((name, value.decode()) for name, value in self.secret(source["secretRef"]["name"]).items())
+        for item in container["env"]:
             if "value" in item:
                 value = expand(item["value"], environment)
             elif reference := item["valueFrom"].get("secretKeyRef"):
@@ -149,6 +153,8 @@ def validate(cluster: Kubernetes) -> None:
         ("image.repository=quorate,allowAnonymous=no", "/allowAnonymous"),
         ("image.repository=quorate,clientTls.secretName=s", "clientTls"),
         ("image.repository=quorate,clientTLS.requireCertificate=true", "requireCertificate"),
+        ("image.repository=quorate,archive.location=s3://b", "needs both"),
+        ("image.repository=quorate,archive.location=/mnt,archive.secretName=s", "must begin with s3://"),
     ):
         command = ["helm", "template", str(CHART), f"--set={values}"]
         done = subprocess.run(command, env=cluster.environment, capture_output=True, text=True, check=False)
@@ -228,6 +234,26 @@ def uninstall(cluster: Kubernetes, nodes: list[Process]) -> None:
     expect("the secret after an uninstall", cluster.secret(f"{NAME}-peers"), secret)
 
 
+def check_archive(cluster: Kubernetes, nodes: list[Process]) -> list[Process]:
+    net = cluster.net
+    uninstall(cluster, nodes)
+    cluster.create_secret("archive-ca", {"ca.crt": start_bucket(net).read_text()})
+    cluster.create_secret("archive", secret_variables(cluster.quorate))
+    cluster.api.expect(201, "POST", f"{CORE}/serviceaccounts", {"metadata": {"name": "archiver"}})
+    values = "replicas=5,archive.secretName=archive,archive.caSecretName=archive-ca,serviceAccountName=archiver"
+    cluster.helm("install", RELEASE, CHART, IMAGE, f"--set={values}", f"--set-string=archive.location={LOCATION}")
+
+    pods = cluster.pods(5)
+    expect("the service account", pods[0]["spec"]["serviceAccountName"], "archiver")
+    nodes = list(map(cluster.start, pods))
+    cluster.wait_until_ready(nodes)
+    net.wait_until("the archive has begun", lambda: any("uploaded a full" in node.log.read_text() for node in nodes))
+    expect("exit status of a write", nodes[0].execute("quorate", "put", "archived", "").returncode, 0)
+    expect_archived(net, nodes[0], "put archived")
+    print("chart: the pods archive over TLS, with the credentials and the key from a Secret", flush=True)
+    return nodes
+
+
 def check_anonymous(cluster: Kubernetes, nodes: list[Process]) -> list[Process]:
     expect("exit status of `auth disable`", nodes[0].execute("quorate", "auth", "disable").returncode, 0)
     expect("a write from outside", put_from_outside(nodes[0]), 403)
@@ -272,4 +298,5 @@ def check(net: Network, quorate: Path) -> None:
     with running(Quorate, str(quorate), 1) as store, api_server("kube-apiserver", store, "0") as api:
         cluster = Kubernetes(net, api, quorate)
         validate(cluster)
-        check_reinstall_with_tls(cluster, check_anonymous(cluster, check_lifecycle(cluster)))
+        nodes = check_archive(cluster, check_lifecycle(cluster))
+        check_reinstall_with_tls(cluster, check_anonymous(cluster, nodes))

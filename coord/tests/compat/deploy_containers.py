@@ -7,6 +7,7 @@ import secrets
 import subprocess
 from pathlib import Path
 
+from deploy_archive import LOCATION, expect_archived, secret_variables, start_bucket
 from deploy_nodes import (
     DEPLOY,
     expect_login_required,
@@ -27,12 +28,20 @@ def image(name: str, quorate: Path, arguments: list[str] | None = None) -> Spec:
     command = json.loads(final["ENTRYPOINT"]) + (arguments or json.loads(final["CMD"]))
     user = int(final["USER"].split(":")[0])
     expect("the image runs as root", user == 0, False)
-    return Spec(name, command, user, files={final["COPY"].split()[-1]: quorate})
+    return Spec(name, command, user, files={copied_to("/src/target/release/quorate"): quorate})
+
+
+def final_stage() -> str:
+    return (DEPLOY / "Containerfile").read_text().rsplit("\nFROM ", 1)[1]
 
 
 def instructions() -> dict[str, str]:
-    stage = (DEPLOY / "Containerfile").read_text().rsplit("\nFROM ", 1)[1]
-    return dict(re.findall(r"^([A-Z]+) (.*)", stage, re.MULTILINE))
+    return dict(re.findall(r"^([A-Z]+) (.*)", final_stage(), re.MULTILINE))
+
+
+def copied_to(source: str) -> str:
+    """Returns where the image has a file of the build stage."""
+    return dict(re.findall(r"^COPY --from=build (\S+) (\S+)", final_stage(), re.MULTILINE))[source]
 
 
 def check_image(net: Network, quorate: Path) -> None:
@@ -51,6 +60,17 @@ def check_image(net: Network, quorate: Path) -> None:
     read(net, [node], f"--user=root:{password}")
     expect_login_required(node, password)
     print("container: one node restarts, and admits other hosts only with a root password", flush=True)
+
+    # The test's CA stands in for the public ones.
+    stop([node])
+    spec.files[copied_to("/etc/ssl/certs/ca-certificates.crt")] = start_bucket(net)
+    spec.environment.update(secret_variables(quorate), QUORATE_ARCHIVE=LOCATION)
+    node = net.start(spec, host)
+    put = ["quorate", "put", "archived", "", f"--user=root:{password}"]
+    net.wait_until("the archive has begun", lambda: "uploaded a full backup" in node.log.read_text())
+    expect("exit status of a write", node.execute(*put).returncode, 0)
+    expect_archived(net, node, "put archived")
+    print("container: the node archives over TLS", flush=True)
 
 
 def check_compose(net: Network, quorate: Path) -> None:

@@ -10,6 +10,13 @@
 {{- if and .Values.clientTLS.requireCertificates .Values.allowAnonymous }}
 {{- fail "allowAnonymous has no effect with clientTLS.requireCertificates: set only one" }}
 {{- end }}
+{{- $archive := .Values.archive | default dict }}
+{{- if and (or $archive.location $archive.secretName $archive.caSecretName) (not (and $archive.location $archive.secretName)) }}
+{{- fail "an archive needs both archive.location and archive.secretName" }}
+{{- end }}
+{{- if and $archive.location (not (hasPrefix "s3://" $archive.location)) }}
+{{- fail "archive.location must begin with s3://, because the pods share no directory" }}
+{{- end }}
 {{- $secret := .Values.existingSecret | default (printf "%s-peers" $name) }}
 {{- $hosts := .Values.allowedHosts }}
 {{- range $service := list $name (printf "%s-peers" $name) (printf "$(POD_NAME).%s-peers" $name) }}
@@ -38,6 +45,9 @@ spec:
       annotations: {{- toYaml .Values.podAnnotations | nindent 8 }}
     spec:
       automountServiceAccountToken: false
+      {{- with .Values.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       enableServiceLinks: false
       imagePullSecrets: {{- toYaml .Values.image.pullSecrets | nindent 8 }}
       securityContext:
@@ -87,6 +97,16 @@ spec:
             - name: QUORATE_USER
               value: root:$(QUORATE_ROOT_PASSWORD)
             {{- end }}
+            {{- with $archive.location }}
+            - {name: QUORATE_ARCHIVE, value: {{ quote . }}}
+            {{- end }}
+            {{- if $archive.caSecretName }}
+            - {name: AWS_CA_BUNDLE, value: /etc/quorate/archive/ca.crt}
+            {{- end }}
+          {{- with $archive.secretName }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380, protocol: UDP}
@@ -113,6 +133,9 @@ spec:
             {{- if .Values.clientTLS.secretName }}
             - {name: clients, mountPath: /etc/quorate/clients, readOnly: true}
             {{- end }}
+            {{- if $archive.caSecretName }}
+            - {name: archive, mountPath: /etc/quorate/archive, readOnly: true}
+            {{- end }}
       volumes:
         - name: peers
           secret:
@@ -122,6 +145,14 @@ spec:
         - name: clients
           secret:
             secretName: {{ quote . }}
+            defaultMode: 0440
+        {{- end }}
+        {{- with $archive.caSecretName }}
+        - name: archive
+          secret:
+            secretName: {{ quote . }}
+            # The Secret may also have the CA's private key.
+            items: [{key: ca.crt, path: ca.crt}]
             defaultMode: 0440
         {{- end }}
       nodeSelector: {{- toYaml .Values.nodeSelector | nindent 8 }}
