@@ -2,7 +2,7 @@
 //!
 //! Without an endpoint, the requests go to Amazon. So whatever may be a mistyped endpoint is refused.
 
-use std::{collections::HashMap, fs, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 
 use futures_util::FutureExt as _;
 use object_store::{
@@ -58,7 +58,9 @@ impl Settings {
             }
         }
 
-        let context = Context::new().with_env(StaticEnv { home_dir, envs }).with_file_read(Files);
+        let context = Context::new()
+            .with_env(StaticEnv { home_dir, envs: envs.into_iter().collect() })
+            .with_file_read(Files);
         let profile = load_profile(&context)?;
 
         check_role(&context, &profile)?;
@@ -110,8 +112,8 @@ fn bucket_and_prefix(url: &Url) -> Result<(&str, Path), String> {
     Ok((bucket, prefix))
 }
 
-fn parameters(url: &Url) -> Result<HashMap<String, String>, String> {
-    let mut parameters = HashMap::new();
+fn parameters(url: &Url) -> Result<BTreeMap<String, String>, String> {
+    let mut parameters = BTreeMap::new();
     for (name, value) in url.query_pairs() {
         if !PARAMETERS.contains(&&*name) {
             return Err(format!("the parameter '{name}' is neither 'region' nor 'endpoint'"));
@@ -124,8 +126,8 @@ fn parameters(url: &Url) -> Result<HashMap<String, String>, String> {
 }
 
 /// Secrets often end with a line break, and Compose and CI systems pass a variable that is not set as an empty one.
-fn clean(variables: impl Iterator<Item = (String, String)>) -> Result<HashMap<String, String>, String> {
-    let mut cleaned = HashMap::new();
+fn clean(variables: impl Iterator<Item = (String, String)>) -> Result<BTreeMap<String, String>, String> {
+    let mut cleaned = BTreeMap::new();
     for (name, written) in variables.filter(|(name, _)| name.starts_with("AWS_")) {
         let value = trim(unquote(trim(&written)));
         if !value.is_empty() {

@@ -60,8 +60,7 @@ impl Files {
 
     /// Returns whether this node has used the directory.
     pub(super) fn is_own(&self) -> Result<bool> {
-        Ok(self.is_marked()?
-            || self.unless_absent(self.list(SystemTime::now()).map(|all| !all.is_empty()))?)
+        Ok(self.is_marked()? || self.unless_absent(self.list_all().map(|all| !all.is_empty()))?)
     }
 
     fn unless_absent(&self, found: io::Result<bool>) -> Result<bool> {
@@ -95,10 +94,16 @@ impl Files {
     /// Returns the times of the backups up to `now`, oldest first. Later ones come from a wrong clock, and
     /// must neither delay the next backup nor displace it.
     pub(super) fn list(&self, now: SystemTime) -> io::Result<Vec<SystemTime>> {
+        let mut times = self.list_all()?;
+        times.retain(|time| *time <= now);
+        Ok(times)
+    }
+
+    fn list_all(&self) -> io::Result<Vec<SystemTime>> {
         let time_of = |name: &str| {
             let time = name.strip_prefix(&self.stem)?.strip_prefix('-')?.strip_suffix(".backup")?;
             let time = humantime::parse_rfc3339(&time.replace('.', ":")).ok()?;
-            (time <= now && self.name(time) == name).then_some(time)
+            (self.name(time) == name).then_some(time)
         };
 
         let mut times = Vec::new();
