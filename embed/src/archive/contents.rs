@@ -61,7 +61,7 @@ impl FullBackup {
         })
     }
 
-    /// Returns where it notes a part that cannot be read. Whoever reads the state may turn that error into any other.
+    /// Returns the cell that records the first read error. The state machine may replace that error with its own.
     pub(super) fn damage(&self) -> Arc<OnceLock<String>> {
         self.damage.clone()
     }

@@ -151,7 +151,7 @@ impl State {
         matches!(self.identity, Some(Ok(()))) && !self.is_forked
     }
 
-    /// Begins to count anew if the newest full backup is now at `index`.
+    /// Resets the count if the newest full backup is now at `index`.
     fn count_log_from(&mut self, index: u64) {
         if self.log_from != index {
             self.log_from = index;

@@ -48,7 +48,7 @@ impl Operations {
         if !is_own && self.inventory.read().await?.directories.contains(&node) {
             return Err(Error::Backup(format!(
                 "{} is not the directory in which this node has its backups, or has been emptied. Mount its volume, or \
-                 correct the setting. To begin anew there, run `quorate cluster reset-backups`",
+                 correct the setting. To use it anyway, run `quorate cluster reset-backups`",
                 files.dir().display()
             )));
         }
