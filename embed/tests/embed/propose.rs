@@ -56,7 +56,11 @@ async fn a_command_that_was_sent_is_unknown_at_its_deadline() {
     let mut nodes = site.start_each(configure, |_| Counter::default()).await;
     let leader = nodes.remove(leader(&nodes).await);
     leader.propose(1).await.unwrap();
-    stop_all(&nodes).await;
+
+    // The followers vanish. If they announced their stop, the leader would not send the command.
+    for node in &nodes {
+        node.raft().shutdown().await;
+    }
     pause();
     let result = within(leader.propose(1)).await;
     assert!(matches!(&result, Err(Error::Unknown(why)) if why.contains("within 3s")), "{result:?}");
