@@ -293,3 +293,25 @@ fn unless_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
         result => result.map(Some),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_volume_that_goes_between_two_uploads_leaves_its_mount_point_empty() {
+        let site = tempfile::tempdir().unwrap();
+        let mount_point = site.path().join("archive");
+        let directory = Directory::new(&mount_point).unwrap();
+        directory.prepare("cluster").await.unwrap();
+        directory.put("cluster/log/1", "one".into(), 0).await.unwrap();
+
+        fs::rename(&mount_point, site.path().join("unmounted")).unwrap();
+        fs::create_dir(&mount_point).unwrap();
+
+        let error = directory.put("cluster/log/2", "two".into(), 0).await.unwrap_err();
+        assert!(error.contains("volume is mounted"), "{error}");
+        assert!(directory.get("cluster/log/1").await.is_err());
+        assert_eq!(fs::read_dir(&mount_point).unwrap().count(), 0);
+    }
+}

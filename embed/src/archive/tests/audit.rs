@@ -133,6 +133,30 @@ async fn a_gap_in_the_latest_entries_is_repaired_with_a_full_backup() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_gap_is_repaired_after_the_node_that_found_it_has_stopped() {
+    let mut site = Site::start_with(|archive| archive.interval(INTERVAL)).await;
+    site.write_for(20).await;
+    let name = site.names("/log/").swap_remove(50);
+    site.bucket.objects.lock().unwrap().remove(&name);
+    site.bucket.refuses_parts.store(true, Relaxed);
+
+    site.write_for(20).await;
+    for status in site.statuses().await {
+        assert!(status.problems.iter().any(|it| it.to_string().contains("have disappeared")), "{status:?}");
+    }
+    for position in 0..3 {
+        site.cluster.stop(position).await;
+    }
+    assert_eq!(site.names("/full/").len(), 1);
+
+    site.bucket.refuses_parts.store(false, Relaxed);
+    site.cluster.restart(0..3).await.unwrap();
+    site.write_for(20).await;
+    assert_eq!(site.check_claims().await, 2);
+    Reader::open(&site.archive).unwrap().index_of(Moment::End).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_empty_bucket_is_a_problem_until_the_backups_are_reset() {
     let mut site = Site::busy().await;
     site.write_for(1).await;

@@ -41,6 +41,7 @@ const PAGE: usize = 100;
 struct Memory {
     objects: Mutex<BTreeMap<String, Bytes>>,
     is_full: AtomicBool,
+    refuses_parts: AtomicBool,
     /// The pages that have been listed, and the parts that have been read.
     pages: AtomicUsize,
     parts_read: AtomicUsize,
@@ -52,7 +53,7 @@ impl Bucket for Memory {
     }
 
     fn put(&self, name: &str, contents: Bytes, _: u32) -> BoxFuture<Result<(), String>> {
-        if self.is_full.load(Relaxed) {
+        if self.is_full.load(Relaxed) || (self.refuses_parts.load(Relaxed) && name.contains("/parts/")) {
             return Box::pin(ready(Err("it is full".to_owned())));
         }
         self.objects.lock().unwrap().insert(name.to_owned(), contents);
