@@ -36,6 +36,8 @@ const MAX_PAUSE: Duration = Duration::from_millis(100);
 /// How long one attempt waits for a verdict, before the call can time out.
 const VERDICT_PATIENCE: Duration = Duration::from_millis(100);
 
+const UNDECIDED: &str = "a command has failed on this node, and awaits its verdict";
+
 /// An encoded command, and the caller that waits for its reply.
 pub(super) struct Call {
     pub(super) command: Bytes,
@@ -112,7 +114,12 @@ impl EntrySender {
                 } else if self.session.session().is_none() {
                     match timeout_at(wake_at, Box::pin(self.session.register())).await {
                         Ok(Err(error)) => error,
-                        Ok(Ok(_)) | Err(_) => continue,
+                        Ok(Ok(_)) => continue,
+                        Err(_) => {
+                            // A registration retries by itself, so it returns no reason for its delay.
+                            last_failure = why_held(&self.envelopes.monitor);
+                            continue;
+                        }
                     }
                 } else if let Some(time) = self.envelopes.time() {
                     match self.attempt(join(calls, time), calls).await? {
@@ -216,8 +223,7 @@ impl Proposer {
     async fn check_not_held(&self) -> Result<(), ProposeError> {
         if self.monitor.failures.are_undecided.get() {
             let decided = timeout(VERDICT_PATIENCE, Box::pin(self.monitor.until_decided())).await;
-            let what = "a command has failed on this node, and awaits its verdict";
-            decided.map_err(|_| ProposeError::Overloaded { what: what.into() })?;
+            decided.map_err(|_| ProposeError::Overloaded { what: UNDECIDED.into() })?;
         }
 
         if self.monitor.is_held.get() { Err(self.held()) } else { Ok(()) }
@@ -241,12 +247,23 @@ impl Proposer {
     }
 
     fn held(&self) -> ProposeError {
-        let what = if self.monitor.standing().is_disputed() {
-            super::doubt::dispute().to_string()
-        } else {
-            "the cluster is paused to switch its version or to choose a state".into()
-        };
-        ProposeError::Overloaded { what }
+        ProposeError::Overloaded { what: why_paused(&self.monitor) }
+    }
+}
+
+/// Returns why this node keeps commands out of the log, if it does.
+fn why_held(monitor: &Monitor) -> Option<String> {
+    if monitor.failures.are_undecided.get() {
+        return Some(UNDECIDED.into());
+    }
+    monitor.is_held.get().then(|| why_paused(monitor))
+}
+
+fn why_paused(monitor: &Monitor) -> String {
+    if monitor.standing().is_disputed() {
+        super::doubt::dispute().to_string()
+    } else {
+        "the cluster is paused to switch its version or to choose a state".into()
     }
 }
 

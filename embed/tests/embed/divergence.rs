@@ -235,7 +235,10 @@ async fn keep_state_for_a_member_that_is_down_fails_and_commands_resume() {
 
 #[tokio::test(start_paused = true)]
 async fn nobody_answers_during_a_dispute() {
-    let cluster = start(|builder| builder).await;
+    // One node has a session, and one has yet to register its own.
+    let mut cluster = start(|builder| builder).await;
+    cluster.restart([1]).await.unwrap();
+    sleep(Duration::from_secs(3)).await;
     start_dispute(&cluster).await;
 
     for node in (0..3).map(|position| cluster.node(position)) {
