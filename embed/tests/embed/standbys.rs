@@ -2,22 +2,15 @@
 
 use std::time::Duration;
 
-use quorate::{Builder, Node, ProblemKind, testing::Cluster};
+use quorate::{Builder, Node, ProblemKind, core::NodeId, testing::Cluster};
+use tokio::time::Instant;
 
-use crate::support::{Counter, Site, address, until, until_voters, within};
+use crate::support::{Counter, Site, address, until, within};
 
-/// Starts three founders, and a fourth node that joins them.
-async fn start(site: &mut Site, configure: fn(Builder) -> Builder) -> Vec<Node<Counter>> {
-    let mut nodes = site.start_each(configure, |_| Counter::default()).await;
-    site.addresses.push(address());
-    nodes.push(within(configure(site.builder(3)).start(Counter::default())).await.unwrap());
-    nodes
-}
-
-async fn until_standby(observer: &Node<Counter>, standby: &Node<Counter>) {
+async fn until_standby(observer: &Node<Counter>, standby: NodeId) {
     until(async || {
         let members = observer.members().await.unwrap_or_default();
-        members.iter().filter(|member| member.is_standby).map(|member| member.id).eq([standby.id()])
+        members.iter().filter(|member| member.is_standby).map(|member| member.id).eq([standby])
     })
     .await;
 }
@@ -25,12 +18,14 @@ async fn until_standby(observer: &Node<Counter>, standby: &Node<Counter>) {
 #[tokio::test]
 async fn a_standby_takes_the_seat_of_a_dead_voter_so_that_another_may_die() {
     let mut site = Site::new(3);
-    let nodes = start(&mut site, |builder| builder.voters(3)).await;
-    until_standby(&nodes[3], &nodes[3]).await;
+    let mut nodes = site.start_each(|builder| builder.voters(3), |_| Counter::default()).await;
+    site.addresses.push(address());
+    nodes.push(within(site.builder(3).voters(3).start(Counter::default())).await.unwrap());
+    until_standby(&nodes[3], nodes[3].id()).await;
     assert_eq!(nodes[3].propose(1).await.unwrap(), 1);
 
     nodes[0].shutdown().await;
-    until_standby(&nodes[3], &nodes[0]).await;
+    until_standby(&nodes[3], nodes[0].id()).await;
     nodes[1].shutdown().await;
     assert_eq!(nodes[3].propose(1).await.unwrap(), 2);
 
@@ -39,17 +34,23 @@ async fn a_standby_takes_the_seat_of_a_dead_voter_so_that_another_may_die() {
     assert_eq!((returned.id(), returned.propose(1).await.unwrap()), (nodes[0].id(), 3));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_dead_standby_is_removed_if_that_was_asked_for() {
-    let mut site = Site::new(3);
-    let nodes = start(&mut site, |builder| {
-        builder.voters(3).forget_after(Duration::from_secs(1)).election_timeout(Duration::from_millis(200))
-    })
-    .await;
-    until_standby(&nodes[0], &nodes[3]).await;
+    const SILENCE: Duration = Duration::from_secs(60);
+    let start = |builder: Builder, _| builder.voters(3).forget_after(SILENCE).start(Counter::default());
+    let mut cluster = Cluster::start_with(4, start).await.unwrap();
+    let leader = cluster.leader().await;
+    let (observer, dead) = (cluster.node(leader).clone(), cluster.node((leader + 1) % 4).id());
 
-    nodes[3].shutdown().await;
-    until_voters(&nodes[0], &site.addresses[..3]).await;
+    let stopped_at = Instant::now();
+    cluster.stop((leader + 1) % 4).await;
+    until_standby(&observer, dead).await;
+
+    until(async || observer.members().await.unwrap().iter().all(|member| member.id != dead)).await;
+    assert!(stopped_at.elapsed() >= SILENCE, "{:?}", stopped_at.elapsed());
+
+    let members = observer.members().await.unwrap();
+    assert_eq!(Vec::from_iter(members.iter().map(|member| member.is_voter)), [true; 3]);
 }
 
 #[tokio::test(start_paused = true)]
