@@ -157,6 +157,33 @@ async fn a_gap_is_repaired_after_the_node_that_found_it_has_stopped() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_volume_that_returns_during_a_check_has_lost_nothing() {
+    let mut site = Site::start_with(|archive| archive.interval(INTERVAL)).await;
+    site.write_for(1).await;
+
+    // Only the leader records losses. Once the nodes check at different times, it has its turn.
+    let leader = site.cluster.leader().await;
+    for follower in [leader + 1, leader + 2] {
+        site.cluster.restart([follower % 3]).await.unwrap();
+        sleep(SECOND).await;
+    }
+
+    for _ in 0..9 {
+        site.bucket.is_about_to_return.store(true, Relaxed);
+        while site.bucket.is_about_to_return.load(Relaxed) {
+            sleep(INTERVAL).await;
+        }
+        sleep(SECOND).await;
+    }
+
+    site.write_for(10).await;
+    for status in site.statuses().await {
+        assert_eq!(status.problem, None);
+    }
+    assert_eq!((site.check_claims().await, site.names("/full/").len()), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_empty_bucket_is_a_problem_until_the_backups_are_reset() {
     let mut site = Site::busy().await;
     site.write_for(1).await;

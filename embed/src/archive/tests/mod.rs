@@ -42,6 +42,8 @@ struct Memory {
     objects: Mutex<BTreeMap<String, Bytes>>,
     is_full: AtomicBool,
     refuses_parts: AtomicBool,
+    /// Listings are empty, up to and including the next one of manifests.
+    is_about_to_return: AtomicBool,
     /// The pages that have been listed, and the parts that have been read.
     pages: AtomicUsize,
     parts_read: AtomicUsize,
@@ -72,6 +74,10 @@ impl Bucket for Memory {
     }
 
     fn list(&self, folder: &str, after: &str, extent: Extent) -> BoxFuture<Result<Vec<Listed>, String>> {
+        if self.is_about_to_return.fetch_and(!folder.contains("/full"), Relaxed) {
+            return Box::pin(ready(Ok(Vec::new())));
+        }
+
         let objects = self.objects.lock().unwrap();
         let chosen = objects.iter().filter(|(name, _)| name.starts_with(folder) && name.as_str() > after);
         let chosen = Vec::from_iter(chosen.take(if extent == Extent::Page { PAGE } else { usize::MAX }));

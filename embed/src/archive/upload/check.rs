@@ -170,11 +170,8 @@ impl Uploader {
     /// Also fails if this node lacks the archive's key. The operator may have no copy of the one that it has.
     async fn check_identity(&self, inventory: &Inventory, manifests: &Catalog) -> Result<(), String> {
         let is_own = inventory.location.is_empty()
-            || manifests.manifests.keys().any(|id| inventory.has(*id))
-            || !self
-                .list(Kind::Segments, inventory.oldest().unwrap_or_default(), Extent::Page)
-                .await?
-                .is_empty();
+            || has_backup_of(inventory, manifests)
+            || self.has_only_segments(inventory).await?;
 
         let location = self.objects.location();
         let other_key =
@@ -195,13 +192,33 @@ impl Uploader {
         verdict
     }
 
+    /// Returns whether a location that has shown none of the cluster's full backups has segments of it.
+    async fn has_only_segments(&self, inventory: &Inventory) -> Result<bool, String> {
+        let segments =
+            self.list(Kind::Segments, inventory.oldest().unwrap_or_default(), Extent::Page).await?;
+        if segments.is_empty() {
+            return Ok(false);
+        }
+
+        // The volume may have returned between the two listings. The first would then make every backup count as lost.
+        if has_backup_of(inventory, &self.list_manifests(inventory).await?) {
+            return Err(format!("{} has changed during a check, which is repeated", self.objects.location()));
+        }
+        Ok(true)
+    }
+
+    async fn list_manifests(&self, inventory: &Inventory) -> Result<Catalog, String> {
+        let mut manifests = Catalog::default();
+        manifests.extend(self.list(Kind::Manifests, inventory.pruned_to, Extent::All).await?);
+        Ok(manifests)
+    }
+
     /// A volume may go during a check, and a later listing then shows nothing.
     pub(super) async fn check_identity_again(&self) -> Result<(), String> {
         let inventory = self.inventory.known();
         self.prepare(&inventory).await?;
 
-        let mut manifests = Catalog::default();
-        manifests.extend(self.list(Kind::Manifests, inventory.pruned_to, Extent::All).await?);
+        let manifests = self.list_manifests(&inventory).await?;
         self.check_identity(&inventory, &manifests).await
     }
 
@@ -217,4 +234,8 @@ impl Uploader {
     pub(super) async fn list(&self, kind: Kind, index: u64, extent: Extent) -> Result<Vec<Found>, String> {
         self.objects.list(self.cluster, kind, index, extent).await
     }
+}
+
+fn has_backup_of(inventory: &Inventory, manifests: &Catalog) -> bool {
+    manifests.manifests.keys().any(|id| inventory.has(*id))
 }
