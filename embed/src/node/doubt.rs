@@ -18,6 +18,8 @@ const WAIT_TICKS: u32 = 5;
 /// A failure is overdue after this many ticks without its verdict.
 const OVERDUE_TICKS: u32 = 2;
 
+pub(super) const UNDECIDED: &str = "a command has failed on this node, and awaits its verdict";
+
 pub(super) fn dispute() -> Problem {
     let advice = "Start the missing members, roll back a new release, or restart a node whose memory may be corrupt. If \
         that does not help, or `apply` depends on a clock, on random numbers or on hash order, call `keep_state` or run \
@@ -59,7 +61,7 @@ impl NodeShared {
         Err(Error::Unavailable(if self.monitor.standing().is_disputed() {
             dispute().to_string()
         } else {
-            "a command has failed on this node, and awaits its verdict".into()
+            UNDECIDED.into()
         }))
     }
 

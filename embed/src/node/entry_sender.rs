@@ -20,6 +20,7 @@ use tokio::{
 };
 
 use super::{
+    doubt::UNDECIDED,
     envelope_writer::{ConfirmedTime, EnvelopeWriter},
     other_builds::OtherBuilds,
 };
@@ -35,8 +36,6 @@ const MAX_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long one attempt waits for a verdict, before the call can time out.
 const VERDICT_PATIENCE: Duration = Duration::from_millis(100);
-
-const UNDECIDED: &str = "a command has failed on this node, and awaits its verdict";
 
 /// An encoded command, and the caller that waits for its reply.
 pub(super) struct Call {
