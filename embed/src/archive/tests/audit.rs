@@ -4,9 +4,9 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use tokio::time::sleep;
 
-use super::{SECOND, Site};
+use super::{Outage, SECOND, Site};
 use crate::{
-    archive::{Moment, Reader},
+    archive::{Extent, Moment, Reader},
     env::Status,
 };
 
@@ -168,19 +168,23 @@ async fn a_volume_that_returns_during_a_check_has_lost_nothing() {
         sleep(SECOND).await;
     }
 
-    for _ in 0..9 {
-        site.bucket.is_about_to_return.store(true, Relaxed);
-        while site.bucket.is_about_to_return.load(Relaxed) {
-            sleep(INTERVAL).await;
+    let listings =
+        [("/full", Extent::All), ("/log", Extent::All), ("/parts", Extent::All), ("/log", Extent::Page)];
+    for first in listings {
+        for listings_left in [1, 1, 1, 2, 2, 2] {
+            *site.bucket.outage.lock().unwrap() = Outage { first: Some(first), listings_left };
+            while site.bucket.outage.lock().unwrap().listings_left > 0 {
+                site.cluster.node(site.cluster.leader().await).propose(false).await.unwrap();
+                sleep(SECOND / 2).await;
+            }
         }
-        sleep(SECOND).await;
-    }
 
-    site.write_for(10).await;
-    for status in site.statuses().await {
-        assert_eq!(status.problem, None);
+        site.write_for(10).await;
+        for status in site.statuses().await {
+            assert_eq!(status.problem, None, "{}", first.0);
+        }
+        assert_eq!(site.check_claims().await, 1);
     }
-    assert_eq!((site.check_claims().await, site.names("/full/").len()), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]

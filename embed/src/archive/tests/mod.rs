@@ -37,13 +37,29 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The number of objects in a page of a listing.
 const PAGE: usize = 100;
 
+/// A short time in which listings are empty.
+#[derive(Default)]
+struct Outage {
+    /// The folder and the extent of the listing with which it begins. It is `None` from then on.
+    first: Option<(&'static str, Extent)>,
+    listings_left: usize,
+}
+
+impl Outage {
+    fn empties(&mut self, folder: &str, extent: Extent) -> bool {
+        self.first.take_if(|first| folder.contains(first.0) && extent == first.1);
+        let is_empty = self.first.is_none() && self.listings_left > 0;
+        self.listings_left -= usize::from(is_empty);
+        is_empty
+    }
+}
+
 #[derive(Default)]
 struct Memory {
     objects: Mutex<BTreeMap<String, Bytes>>,
     is_full: AtomicBool,
     refuses_parts: AtomicBool,
-    /// Listings are empty, up to and including the next one of manifests.
-    is_about_to_return: AtomicBool,
+    outage: Mutex<Outage>,
     /// The pages that have been listed, and the parts that have been read.
     pages: AtomicUsize,
     parts_read: AtomicUsize,
@@ -74,7 +90,7 @@ impl Bucket for Memory {
     }
 
     fn list(&self, folder: &str, after: &str, extent: Extent) -> BoxFuture<Result<Vec<Listed>, String>> {
-        if self.is_about_to_return.fetch_and(!folder.contains("/full"), Relaxed) {
+        if self.outage.lock().unwrap().empties(folder, extent) {
             return Box::pin(ready(Ok(Vec::new())));
         }
 

@@ -1,6 +1,9 @@
 //! Compares the archive with the inventory, and records what it has lost. A new full backup then repairs the latest entries.
 //!
 //! The whole retention takes many listings, so each check makes only a few of them, and the next one goes on from there.
+//!
+//! A volume that is away lists nothing, and may be back a moment later. So a loss counts only if two listings show it,
+//! and the location is the cluster's own after each of them.
 
 use tracing::warn;
 
@@ -47,7 +50,9 @@ impl Uploader {
         let last = uploaded.max(end.index().unwrap_or_default());
         let mut catalog = end.catalog.clone();
         if self.inventory.known().missing(&catalog, start, last).is_some() {
-            // A directory's listing may miss a file that is added meanwhile, and yet show a later one.
+            self.check_identity_again().await?;
+
+            // A directory's listing may also miss a file that is added meanwhile, and yet show a later one.
             catalog.segments.append(&mut self.segments_from(start.index, Extent::All).await?.segments);
             catalog.segments.retain(|name, _| name.first <= last);
             if let Some(gap) = self.inventory.known().missing(&catalog, start, last) {
@@ -88,18 +93,24 @@ impl Uploader {
     }
 
     async fn audit_parts(&self, backup: Backup, inventory: &Inventory) -> Result<Cursor, String> {
-        let Backup { id, parts, bytes, .. } = backup;
-        let mut catalog = Catalog::default();
-        catalog.manifests.insert(id, parts);
-        catalog.extend(self.objects.list_parts(self.cluster, id).await?);
-
-        if catalog.missing_part(id).is_some() || catalog.bytes_of(id) != bytes {
-            self.lose_backup(id).await?;
+        let id = backup.id;
+        if self.lacks_parts(backup).await? {
+            self.check_identity_again().await?;
+            if self.lacks_parts(backup).await? {
+                self.lose_backup(id).await?;
+            }
         }
 
         let next = inventory.backups.iter().map(|it| it.id).find(|other| *other > id);
         let last = next.map_or(self.state().listed.index, |next| next.index);
         Ok(Cursor { backup: id, at: Position::at(id.index), last })
+    }
+
+    async fn lacks_parts(&self, Backup { id, parts, bytes, .. }: Backup) -> Result<bool, String> {
+        let mut catalog = Catalog::default();
+        catalog.manifests.insert(id, parts);
+        catalog.extend(self.objects.list_parts(self.cluster, id).await?);
+        Ok(catalog.missing_part(id).is_some() || catalog.bytes_of(id) != bytes)
     }
 
     async fn audit_log(&self, cursor: Cursor, inventory: &Inventory) -> Result<Cursor, String> {
@@ -108,6 +119,8 @@ impl Uploader {
         if at.index > cursor.at.index {
             return Ok(Cursor { at, ..cursor });
         }
+
+        self.check_identity_again().await?;
 
         // Segments are sorted by their last entry, so one on a later page may still close the gap.
         let rest = self.segments_from(at.index, Extent::All).await?;

@@ -62,8 +62,8 @@ pub(super) async fn watch(world: Arc<World>, service: Service) {
         for running in world.running() {
             let Some(status) = status(&world, &running).await else { continue };
 
-            let is_harmless = lock(&service.store).harmed == 0 && !service.quirks.is_unmounted_at_times;
-            if is_harmless && (says(&status, "have disappeared") || says(&status, "reset-backups")) {
+            let is_called_empty = says(&status, "reset-backups") && !service.quirks.is_unmounted_at_times;
+            if lock(&service.store).harmed == 0 && (says(&status, "have disappeared") || is_called_empty) {
                 world.run.fail(
                     "status",
                     format!("nothing is lost, but {} says {:?}", running.key, status.problem),
