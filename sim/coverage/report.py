@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 HERE = Path(__file__).resolve().parent
-CRATES = ["runtime-tokio", "storage-redb", "embed", "coord/machine"]
+CRATES = ["runtime-tokio", "storage-redb", "quorate", "coord/machine"]
 
 # How often each line ran.
 Counts = dict[int, int]

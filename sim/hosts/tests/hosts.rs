@@ -193,7 +193,7 @@ fn quorate() -> &'static Path {
 fn is_fresh(program: &Path) -> bool {
     let packages = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut from: Vec<_> =
-        ["core", "storage-memory", "storage-redb", "transport-quic", "runtime-tokio", "embed", "coord"]
+        ["core", "storage-memory", "storage-redb", "transport-quic", "runtime-tokio", "quorate", "coord"]
             .map(|package| packages.join(package).join("src"))
             .into();
     from.extend(["api", "machine", "client", "server", "cli"].map(|part| packages.join("coord").join(part)));

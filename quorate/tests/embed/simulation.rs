@@ -155,7 +155,7 @@ fn nondeterminism_a_panic_and_a_forgotten_version_are_named() {
         assert_reports(
             &failure,
             "panic",
-            &["the service panicked at embed/tests", "out of \\u{1b}[2Jchange", ": Panic"],
+            &["the service panicked at quorate/tests", "out of \\u{1b}[2Jchange", ": Panic"],
         );
     }
     let hasty = Simulation::builder().seeds(0..2).app(|| Till::<1> { hasty: true, ..Till::default() });
@@ -173,7 +173,7 @@ fn clients_and_final_conditions_are_checked() {
     assert_reports(
         &client.run().unwrap_err(),
         "client",
-        &["panicked at embed/tests", "too much", "Add(1) -> 3"],
+        &["panicked at quorate/tests", "too much", "Add(1) -> 3"],
     );
     let refused = till().leader_task(|_, _| async { Err(quorate::Error::Refused("no".into())) });
     assert_reports(&refused.run().unwrap_err(), "client", &["a task of node", "failed: no"]);
@@ -221,7 +221,7 @@ impl quorate::App for Mail {
 #[test]
 fn a_condition_that_panics_is_named() {
     let builder = || till().commands(|_| Op::Add(1));
-    let parts = ["the condition `some refund` panicked at embed/tests", "state: Till {"];
+    let parts = ["the condition `some refund` panicked at quorate/tests", "state: Till {"];
 
     for failure in failures(builder().invariant("some refund", |till| till.total / till.refunds > 0)) {
         assert_reports(&failure, "panic", &parts);
