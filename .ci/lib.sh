@@ -4,7 +4,7 @@
 # Prints the published crates, one per line.
 product_crates() {
     echo quorate
-    printf 'quorate-%s\n' core storage-memory storage-redb runtime-tokio transport-quic sim coord
+    printf 'quorate-%s\n' core storage-conformance storage-memory storage-redb runtime-tokio transport-quic sim coord
     printf 'quorate-coord-%s\n' api machine client server cli
 }
 

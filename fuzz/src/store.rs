@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use quorate_core::{Config, Instant, NodeId, Raft};
-use quorate_storage_memory::conformance::{self, Closures, Disk};
+use quorate_storage_conformance::{self as conformance, Closures, Disk};
 use quorate_storage_redb::{Error, Options, RedbStore};
 use redb::{Database, ReadableTable, StorageBackend, TableDefinition};
 

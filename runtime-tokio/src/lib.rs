@@ -124,7 +124,7 @@
 //!
 //! # Custom stores
 //!
-//! The `conformance` module of `quorate-storage-memory` tests any implementation against the
+//! `quorate-storage-conformance` tests any implementation against the
 //! [`Store`](quorate_core::Store) contract.
 //!
 //! # Limitations

@@ -1,5 +1,4 @@
-//! An in-memory [`Store`](quorate_core::Store) and a test suite for any other store. Neither needs an async
-//! runtime.
+//! An in-memory [`Store`](quorate_core::Store). It needs no async runtime.
 //!
 //! [`MemoryStore`] suits tests, examples and replicated caches that may lose their data. Its clones share their
 //! contents, so recovering from a clone simulates a restart.
@@ -13,12 +12,7 @@
 //! assert!(raft.membership().is_voter(NodeId(1)));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
-//!
-//! The feature `conformance` adds the module of that name. It checks a store against the `Store` contract,
-//! including crashes and I/O errors.
 
-#[cfg(feature = "conformance")]
-pub mod conformance;
 mod snapshots;
 mod store;
 

@@ -28,7 +28,7 @@
 //!   and memberships.
 //! - **A directory belongs to one node of one cluster**, and only one process can have it open.
 //!
-//! The store is tested by the conformance suite (`quorate_storage_memory::conformance`), which any store can
+//! The store is tested by the conformance suite (`quorate_storage_conformance`), which any store can
 //! run, and by `storage-redb/tests`. `sim/mutants/run --by store` injects bugs and checks that the tests
 //! catch each one.
 //!

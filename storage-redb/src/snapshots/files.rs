@@ -14,7 +14,7 @@ use crate::{
 
 /// The [`Snapshots`](quorate_core::Snapshots) of a [`RedbStore`](crate::RedbStore), for your own
 /// [`Store`](quorate_core::Store): checksummed files, resumable transfers, retention and quarantine. The store tells it
-/// about its groups and their logs. `storage-memory/examples/fjall` in the repository shows how.
+/// about its groups and their logs. `storage-conformance/examples/fjall` in the repository shows how.
 ///
 /// Dropping it unlocks the directory, and makes its handles fail.
 #[derive(Debug)]

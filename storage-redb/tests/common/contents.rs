@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{EntryKind, GroupId, Recovered, SnapshotReader, Snapshots, Store, Term};
-use quorate_storage_memory::conformance::Disk;
+use quorate_storage_conformance::Disk;
 use quorate_storage_redb::{Directory, Error, Options, RedbStore};
 
 use super::{IDENTITY, read_log};

@@ -3,7 +3,7 @@
 use std::{any::Any, io};
 
 use quorate_core::{GroupId, Membership};
-use quorate_storage_memory::conformance::{Disk, DiskFile, Harness, Left, Rng};
+use quorate_storage_conformance::{Disk, DiskFile, Harness, Left, Rng};
 use quorate_storage_redb::{Directory, Error, Options, RedbStore};
 use redb::StorageBackend;
 

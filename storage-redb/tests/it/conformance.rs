@@ -1,7 +1,7 @@
 //! Runs the conformance suite: the contract, crashes and errors at every I/O, a full disk at every point, and
 //! corruption. This is `conformance::all`, split into parts that run in parallel.
 
-use quorate_storage_memory::conformance;
+use quorate_storage_conformance as conformance;
 use quorate_storage_redb::Options;
 
 use crate::common::on_disk::Redb;

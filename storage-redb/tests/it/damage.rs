@@ -14,7 +14,7 @@ use quorate_core::{
     GroupId, HardState, Index, NodeId, Rebase, Run, Snapshot, SnapshotInfo, SnapshotWriter, Snapshots, Store,
     Term, Write,
 };
-use quorate_storage_memory::conformance::{Disk, Rng};
+use quorate_storage_conformance::{Disk, Rng};
 use quorate_storage_redb::{Error, Options, RedbStore};
 
 use crate::common::{

@@ -14,7 +14,7 @@ use quorate_core::{
     GroupId, HardState, Incarnation, Index, LogId, Run, Snapshot, SnapshotInfo, SnapshotWriter, Snapshots,
     Store, Term,
 };
-use quorate_storage_memory::conformance::Disk;
+use quorate_storage_conformance::Disk;
 use quorate_storage_redb::{Error, Options, RedbStore};
 
 use crate::common::{

@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use quorate_core::{
     GroupId, Index, LogId, Membership, Rebase, Run, Snapshot, SnapshotInfo, Snapshots, Store, Term,
 };
-use quorate_storage_memory::conformance::Disk;
+use quorate_storage_conformance::Disk;
 use quorate_storage_redb::{Error, Identity, Inspection, Options, RedbStore};
 
 use crate::common::{

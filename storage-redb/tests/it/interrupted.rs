@@ -6,7 +6,7 @@ use quorate_core::{
     GroupId, Index, Membership, NodeId, Rebase, Recovered, Run, Snapshot, SnapshotReader, Snapshots, Store,
     Term,
 };
-use quorate_storage_memory::conformance::{Disk, Left, Rng, Trace};
+use quorate_storage_conformance::{Disk, Left, Rng, Trace};
 use quorate_storage_redb::{
     ArchiveHeader, ArchiveReader, ArchiveWriter, Error, Identity, Options, RedbStore,
 };

@@ -3,7 +3,7 @@
 use quorate_core::{
     ENTRY_HEADER, GroupId, HardState, Index, Load, LoadId, Loaded, LogReader as _, NodeId, Run, Store, Term,
 };
-use quorate_storage_memory::conformance::{Disk, Event, Left, Rng};
+use quorate_storage_conformance::{Disk, Event, Left, Rng};
 use quorate_storage_redb::{Error, Inspection, Options, RedbStore};
 
 use crate::common::{

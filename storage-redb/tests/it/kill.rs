@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_storage_memory::conformance::{self, Closures, Rng};
+use quorate_storage_conformance::{self as conformance, Closures, Rng};
 use quorate_storage_redb::{Options, RedbStore};
 
 use crate::common::{IDENTITY, contents::Files, on_disk::Redb};

@@ -11,7 +11,7 @@ use quorate_core::{
     StateMachine, Term,
 };
 use quorate_runtime_tokio::{Host, MemoryNetwork, Node, StartError, StateMismatch};
-use quorate_storage_memory::conformance::Disk;
+use quorate_storage_conformance::Disk;
 use quorate_storage_redb::{ArchiveHeader, ArchiveReader, ArchiveWriter, Identity, Options, RedbStore};
 use tokio::time::{sleep, timeout};
 

@@ -15,7 +15,7 @@ use quorate_core::{
     GroupId, Index, Load, LoadId, LogReader, Membership, NodeId, Rebase, Run, Snapshot, SnapshotInfo,
     SnapshotWriter, Snapshots, Store, Term,
 };
-use quorate_storage_memory::conformance::Disk;
+use quorate_storage_conformance::Disk;
 use quorate_storage_redb::{ArchiveHeader, ArchiveWriter, Error, Identity, Options, RedbStore};
 
 use crate::common::{

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use quorate_storage_memory::conformance::{self, Disk, DiskFile, Left};
+use quorate_storage_conformance::{self as conformance, Disk, DiskFile, Left};
 use quorate_storage_redb::Directory;
 use redb::StorageBackend;
 

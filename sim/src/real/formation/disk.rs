@@ -9,7 +9,7 @@ use std::{
 use quorate::cluster::environment::{self, Clock, Random};
 use quorate_core::{GroupId, Membership, NodeId};
 use quorate_runtime_tokio::{BoxFuture, HostBuilder};
-use quorate_storage_memory::conformance::Disk;
+use quorate_storage_conformance::Disk;
 use quorate_storage_redb::{ArchiveReader, Directory, Error, Identity, Options, RedbStore};
 
 use super::{

@@ -10,7 +10,7 @@ use quorate::{
     cluster::environment::{Environment, KEEP_STATE, Space},
 };
 use quorate_runtime_tokio::{BoxFuture, StopReason};
-use quorate_storage_memory::conformance::Disk;
+use quorate_storage_conformance::Disk;
 use tokio::time::timeout;
 
 use super::{

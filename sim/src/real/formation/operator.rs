@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_storage_memory::conformance::Disk;
+use quorate_storage_conformance::Disk;
 
 use super::{
     LEFTOVERS, MOVES, RESETS,

@@ -3,7 +3,7 @@
 use std::{any::Any, io, path::Path, sync::Arc};
 
 use quorate::{Health, ProblemKind, cluster::environment::StateDir};
-use quorate_storage_memory::conformance::Disk;
+use quorate_storage_conformance::Disk;
 use quorate_storage_redb::Directory as _;
 use redb::{StorageBackend, backends::InMemoryBackend};
 

@@ -11,7 +11,7 @@ use std::{
 
 use quorate_core::{GroupId, Membership, NodeId, RoleKind, Store as _, sessions::Sessions};
 use quorate_runtime_tokio::{Divergence, Host, Node, Recording, StartError, StateMismatch, StopReason};
-use quorate_storage_memory::conformance::Disk;
+use quorate_storage_conformance::Disk;
 use quorate_storage_redb::{Identity, RedbStore};
 use tokio::sync::oneshot;
 

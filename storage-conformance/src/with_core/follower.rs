@@ -7,7 +7,7 @@ use quorate_core::{
     Raft, Run, Snapshot, Term, Write,
 };
 
-use crate::conformance::{
+use crate::{
     Rng, Setup, Started,
     model::{Shot, voters},
     plan::Lane,

@@ -73,7 +73,7 @@ impl IoKind {
     }
 
     /// Returns whether the operation changes the directory.
-    pub(in crate::conformance) const fn is_of_names(self) -> bool {
+    pub(crate) const fn is_of_names(self) -> bool {
         matches!(self, Self::Create | Self::Rename | Self::Remove)
     }
 

@@ -4,10 +4,8 @@
 mod journal;
 
 use journal::Journals;
-use quorate_storage_memory::{
-    MemoryStore,
-    conformance::{self, Closures, Summary},
-};
+use quorate_storage_conformance::{self as conformance, Closures, Summary};
+use quorate_storage_memory::MemoryStore;
 
 #[test]
 fn a_journal_conforms() {

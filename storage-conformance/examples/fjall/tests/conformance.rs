@@ -2,7 +2,7 @@
 
 use quorate_core::NodeId;
 use quorate_example_fjall::FjallStore;
-use quorate_storage_memory::conformance::{self, Closures};
+use quorate_storage_conformance::{self as conformance, Closures};
 use quorate_storage_redb::Identity;
 use tempfile::TempDir;
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, io};
 
 use super::{Disk, DiskFile, Event, Fault, IoKind, Left};
-use crate::conformance::Rng;
+use crate::Rng;
 
 /// Returns the images (file names and contents) that this kind of crash can leave after `act`.
 fn images(left: Left, act: impl Fn(&Disk)) -> BTreeSet<Vec<(String, Vec<u8>)>> {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use quorate_core::{GroupId, LogId, Snapshot, SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots};
-use quorate_storage_memory::conformance::{Disk, DiskFile};
+use quorate_storage_conformance::{Disk, DiskFile};
 
 use super::{
     Bug, Error, Group, Inner, Shared,

@@ -78,7 +78,8 @@ pub trait Harness: Sync {
 /// location after the previous one is dropped. The location is dropped last.
 ///
 /// ```
-/// # use quorate_storage_memory::{MemoryStore, conformance::{self, Closures}};
+/// # use quorate_storage_conformance::{self as conformance, Closures};
+/// # use quorate_storage_memory::MemoryStore;
 /// let memory = Closures::new(
 ///     |groups| {
 ///         let add = |store: MemoryStore, (group, membership)| store.with_group(group, membership);

@@ -23,7 +23,7 @@ use quorate_core::{
     GroupId, HardState, Incarnation, Load, Loaded, LogId, LogReader, Membership, Recovered, Snapshot, Store,
     Write,
 };
-use quorate_storage_memory::conformance::{Disk, DiskFile, Harness};
+use quorate_storage_conformance::{Disk, DiskFile, Harness};
 
 pub use bug::Bug;
 use snapshots::JournalSnapshots;

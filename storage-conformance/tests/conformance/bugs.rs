@@ -9,7 +9,7 @@ use std::{
 };
 
 use journal::{Bug, Journals};
-use quorate_storage_memory::conformance::{self, Check};
+use quorate_storage_conformance::{self as conformance, Check};
 
 /// All checks, those with faults as large as they need be.
 fn checks() -> Vec<Check<Journals>> {

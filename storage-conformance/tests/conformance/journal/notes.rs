@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, io};
 
 use bytes::{Buf as _, BufMut as _};
 use quorate_core::{GroupId, Index};
-use quorate_storage_memory::conformance::Disk;
+use quorate_storage_conformance::Disk;
 
 const NOTES: &str = "notes";
 const NEW: &str = "notes.new";

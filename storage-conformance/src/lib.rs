@@ -1,4 +1,4 @@
-//! A test suite for implementations of [`Store`](quorate_core::Store). Requires the feature `conformance`.
+//! A test suite for implementations of [`Store`](quorate_core::Store).
 //!
 //! Implement [`Harness`] to create and open the store on a [`Disk`], an in-memory directory with fault
 //! injection. Then call [`all`], which checks:

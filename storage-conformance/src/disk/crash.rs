@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{Disk, File, Io, IoKind, Pages};
-use crate::conformance::Rng;
+use crate::Rng;
 
 /// The unit of atomicity: a sector is written completely or not at all.
 const SECTOR: usize = 512;

@@ -8,7 +8,7 @@ use quorate_core::{
     Raft, Rebase, RoleKind, Run, Snapshot, SnapshotInfo, Token, Write,
 };
 
-use crate::conformance::{Rng, Setup, Started, model::voters, subject::GROUP};
+use crate::{Rng, Setup, Started, model::voters, subject::GROUP};
 
 /// Runs three cores, each on its own store, with message loss, kills and partitions. Exercises group commits,
 /// log reads, compaction, and taking, sending, receiving and installing snapshots. The stores must accept
