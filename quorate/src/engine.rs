@@ -7,6 +7,6 @@
 
 pub use quorate_core::{PendingCheckpoint, StateError};
 
+pub use crate::app::{Damaged, Engine, Export, OnDisk};
 #[doc(hidden)]
-pub use crate::state::DiskMachine;
-pub use crate::state::{Damaged, Engine, Export, OnDisk};
+pub use crate::machine::DiskMachine;

@@ -6,7 +6,7 @@ use quorate_core::{Index, NodeId};
 use quorate_runtime_tokio::{self as runtime, ProposeError, ReadError, sessions::SessionError};
 
 use crate::{
-    format::{CodecError, printable},
+    codec::{CodecError, printable},
     members::MembershipError,
 };
 

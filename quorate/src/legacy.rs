@@ -10,7 +10,7 @@
 //! | 0.1.3 | 4 | A cluster begins as in 0.1.2. It confirms states from *the gate*, an entry of its own. A dispute pauses nothing, a timer that fails is dropped, its command is not hashed, and random numbers come from SplitMix64. Snapshot 3, archive 1 |
 //!
 //! All three pack a member's protocol and its application's version into one number. They hash the sign of a
-//! [zero](crate::format::zero). They also ran beside each other, so some of their entries had an effect only if every member
+//! [zero](crate::codec::zero). They also ran beside each other, so some of their entries had an effect only if every member
 //! was new enough.
 
 use std::io::{self, BufRead};
@@ -19,7 +19,7 @@ use prost::Message;
 use quorate_core::{Source, StateError};
 
 use crate::{
-    format::{hash::StateHash, markers::STATE_HASH, message},
+    codec::{hash::StateHash, markers::STATE_HASH, message},
     members::{Change, Kind, MemberList, Record, Update},
 };
 

@@ -147,7 +147,27 @@ mod replica;
 pub mod tables;
 
 #[cfg(feature = "node")]
-mod state;
+mod machine;
+
+#[cfg(feature = "node")]
+mod app;
+#[cfg(feature = "node")]
+mod upgrade;
+
+#[cfg(feature = "node")]
+mod apply;
+
+#[cfg(feature = "node")]
+mod feed;
+
+#[cfg(feature = "node")]
+mod timers;
+
+#[cfg(feature = "node")]
+mod once;
+
+#[cfg(feature = "node")]
+mod confirm;
 
 #[cfg(feature = "node")]
 pub mod cluster;
@@ -162,8 +182,6 @@ mod formation;
 mod env;
 
 #[cfg(feature = "node")]
-mod confirm;
-#[cfg(feature = "node")]
 mod error;
 #[cfg(feature = "node")]
 mod legacy;
@@ -177,19 +195,21 @@ mod problem;
 pub mod settings;
 
 #[cfg(feature = "node")]
-mod format;
+mod codec;
 
 #[cfg(feature = "node")]
 pub use {
+    app::App,
+    apply::{Replicate, Typed},
     builder::{Builder, builder, open},
+    codec::{CodecError, decode, encode},
     env::{Health, Role, Status},
     error::{Error, Result, Stopped},
-    format::{CodecError, decode, encode},
+    machine::{Machine, Plain},
     node::{MemberInfo, Node},
     problem::{Problem, ProblemKind},
     quorate_core::{self as core, NodeId},
     quorate_runtime_tokio as runtime,
     quorate_transport_quic::{Credentials, Secret},
     replica::{Replica, ReplicaReply, UnsettledReply},
-    state::{App, Machine, Plain, Replicate, Typed},
 };

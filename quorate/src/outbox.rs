@@ -62,7 +62,7 @@
 #[cfg(doc)]
 use crate::node::Node;
 pub use crate::{
+    feed::{Outbox, Pending},
     node::Delivery,
-    state::{Outbox, Pending},
     tables::outbox::OutboxTable,
 };

@@ -6,24 +6,27 @@ use bytes::Bytes;
 use quorate_core::{Entry, LogId, NodeId, StateError};
 use serde::{Serialize, de::DeserializeOwned};
 
-pub use crate::{
-    builder::Hooks,
-    problem::on_task_panic,
-    state::sinks::{Cause, Effect, Inputs, Observer},
-};
 use crate::{
-    env::StateDir,
-    error::Error,
-    format::{
+    app::Service,
+    apply::{Adapter, Replicate, Sinks, Switch},
+    codec::{
         CodecError,
         envelope::{Envelope, Stamp},
         hash,
     },
+    env::StateDir,
+    error::Error,
+    feed::Publisher,
     formation,
+    machine::{DiskMachine, Machine},
     members::control::micros,
     replica::{Control, Replica},
-    state::{Adapter, DiskMachine, Machine, Replicate, Service, Switch, events::Publisher, sinks::Sinks},
     tables::{Rows, TableService, Tables},
+};
+pub use crate::{
+    apply::{Cause, Effect, Inputs, Observer},
+    builder::Hooks,
+    problem::on_task_panic,
 };
 
 /// Returns a machine at `version` that belongs to no node, and reports to `observer`.
@@ -107,7 +110,7 @@ pub fn until_all_timers_due<S: Replicate>(replica: &Replica<S::Machine>) -> Opti
 /// # Errors
 /// If it would be decoded as another command, or not at all.
 pub fn encode_command<T: Serialize + DeserializeOwned>(command: &T) -> Result<Bytes, CodecError> {
-    crate::format::encode_command(command)
+    crate::codec::encode_command(command)
 }
 
 /// Decodes a reply as [`Node::propose`](crate::Node::propose) does.

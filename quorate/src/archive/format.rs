@@ -9,7 +9,7 @@ use prost::Message as _;
 use quorate_core::{EntryRef, Index, LogId, Membership, Run, Snapshot, Term};
 
 use super::names::{SegmentName, UNKNOWN_TIME, system_time};
-use crate::confirm::Step;
+use crate::codec::Step;
 
 /// A restore to a time lacks no entry that was committed more than this many µs before.
 pub(super) const TOLERANCE: u64 = 1_000_000;

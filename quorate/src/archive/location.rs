@@ -4,13 +4,13 @@ use std::{env, sync::Arc};
 
 use reqwest::Url;
 
+use super::{
+    Bucket,
+    directory::Directory,
+    is_key, is_url,
+    s3::{self, S3},
+};
 use crate::{
-    archive::{
-        Bucket,
-        directory::Directory,
-        is_key, is_url,
-        s3::{self, S3},
-    },
     error::Error,
     settings::{self, escape::escape, redact::redact, trim, unquote},
 };

@@ -3,10 +3,10 @@
 use std::{any::Any, sync::Arc};
 
 use crate::{
+    apply::{Observer, Replicate},
     cluster::Meter,
     env::{Clock, Environment, Network, space::Space},
     error::{Error, Result},
-    state::{Replicate, sinks::Observer},
 };
 
 /// What the simulator replaces or watches in a node. By default, nothing.

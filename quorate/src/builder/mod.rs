@@ -19,6 +19,8 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use quorate_runtime_tokio::NodeConfig;
 use quorate_transport_quic::Credentials;
 
+#[cfg(doc)]
+use crate::{app::Service, error::Error, node::Node};
 use crate::{
     archive::Archive,
     cluster::backup::Schedule,
@@ -27,8 +29,6 @@ use crate::{
     node::KeyLimits,
     settings::{Trust, from_secrets},
 };
-#[cfg(doc)]
-use crate::{error::Error, node::Node, state::Service};
 
 #[cfg_attr(
     not(feature = "virtual-time"),

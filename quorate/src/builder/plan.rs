@@ -7,11 +7,12 @@ use quorate_runtime_tokio::{Resend, SnapshotLimits};
 
 use super::{Builder, skips::Skips};
 use crate::{
+    apply::{Monitor, Recoder},
     cluster::{self, DiskSpace},
+    codec::{envelope, names::Application},
     confirm::{Failure, Record},
-    env::{BoxedFuture, Environment, MachineContext, build, notes},
+    env::{BoxedFuture, Environment, Kind, MachineContext, build, notes},
     error::{Error, Result},
-    format::{envelope, names::Application},
     formation::{RaftBuilder, Settings, Start, address::Address, system},
     legacy::RecordedHash,
     members::control::{RegistryType, Seats},
@@ -19,7 +20,6 @@ use crate::{
     problem::record_panic_locations,
     replica::Checks,
     settings,
-    state::{Kind, Monitor, recode::Recoder},
 };
 
 /// The highest [`Builder::max_command_bytes`]. With its overhead, such a command fits into the largest log entry.

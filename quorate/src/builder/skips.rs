@@ -6,14 +6,14 @@ use tokio::time::sleep;
 use tracing::{error, warn};
 
 use crate::{
+    apply::Monitor,
+    codec::printable,
     env::{
         Health,
         replay_note::{Place, ReplayNote},
         skip_file,
     },
-    format::printable,
     problem::{Problem, ProblemKind},
-    state::Monitor,
 };
 
 /// Lists the steps to skip, so that an operator needs no new build.

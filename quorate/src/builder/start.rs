@@ -17,17 +17,17 @@ use super::{
     plan::{Plan, Release},
 };
 use crate::{
+    app::{Engine, OnDisk, Service},
+    apply::{Adapter as _, Monitor, Replicate, Sinks},
     cluster::{Member, Running},
     env::{MachineContext, StateDir, state_dir::Contents},
     error::{Error, Result},
+    feed::Publisher,
     formation::{self, RaftBuilder},
+    machine::{DiskMachine, Machine, Plain},
     members::{Registry, control::RegistryType},
     node::{AnyNode, Guard, Node},
     replica::Replica,
-    state::{
-        Adapter as _, DiskMachine, Engine, Machine, Monitor, OnDisk, Plain, Replicate, Service,
-        events::Publisher, sinks::Sinks,
-    },
     tables::{Rows, TableService, Tables},
 };
 

@@ -2,7 +2,8 @@
 //!
 //! The fields belong to [`Verdicts`], because a step of a shared build fails only if it has failed on that build.
 
-use super::{Step, verdicts::Verdicts};
+use super::verdicts::Verdicts;
+use crate::codec::Step;
 
 /// What a member announces in place of its build before it stops. Nobody knows which one it will return with.
 pub(crate) const STOPPING: u64 = 1;

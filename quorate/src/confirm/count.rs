@@ -2,8 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::verdicts::{Failure, Step, Unsettled, Verdicts, Vote};
-use crate::format::hash::{StateHash, is_same};
+use super::verdicts::{Failure, Unsettled, Verdicts, Vote};
+use crate::codec::{
+    Step,
+    hash::{StateHash, is_same},
+};
 
 /// The maximum number of open comparisons. It is reached only while no majority reports; the oldest are then dropped.
 const MAX_OPEN: usize = 64;

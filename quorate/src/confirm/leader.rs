@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Standing, Step, Verdict};
+use super::{Standing, Verdict};
+use crate::codec::Step;
 
 /// For this many ticks after a voter has missed a deadline, the leader does not wait for its failures.
 const LATE_TICKS: u32 = 10;

@@ -11,14 +11,18 @@
 
 mod builds;
 mod count;
+mod failures;
 mod leader;
 mod record;
+mod repeat;
 mod standing;
 mod verdicts;
 
 pub(crate) use builds::STOPPING;
 pub(crate) use count::{Count, HashReport, Hold, Report};
+pub(crate) use failures::Failures;
 pub(crate) use leader::{Duty, Leader, Peers};
 pub(crate) use record::{Outcomes, Record};
+pub(crate) use repeat::Repeat;
 pub(crate) use standing::{Cause, Departure, Standing};
-pub(crate) use verdicts::{Failure, MAX_STEPS, Obstacle, Step, Unsettled, Verdict, Vote};
+pub(crate) use verdicts::{Failure, MAX_STEPS, Obstacle, Unsettled, Verdict, Vote};

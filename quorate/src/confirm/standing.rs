@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Count, Failure, HashReport, Hold, MAX_STEPS, Report, Step, Verdict};
-use crate::format::hash::StateHash;
+use super::{Count, Failure, HashReport, Hold, MAX_STEPS, Report, Verdict};
+use crate::codec::{Step, hash::StateHash};
 
 /// What a replica knows beyond the replicated [`Count`].
 #[derive(Clone, Default, Debug)]

@@ -4,34 +4,10 @@
 use std::collections::BTreeMap;
 
 use super::builds::Shared;
+use crate::codec::Step;
 
 /// The most failures in one report or verdict.
 pub(crate) const MAX_STEPS: usize = 256;
-
-/// One command or timer.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
-pub(crate) struct Step {
-    #[prost(uint64, tag = "1")]
-    pub(crate) index: u64,
-    /// Its position among the steps of that log entry.
-    #[prost(uint32, tag = "2")]
-    pub(crate) position: u32,
-}
-
-impl Step {
-    /// Returns a position that follows all steps of the entry at `index`.
-    pub(crate) const fn end_of(index: u64) -> Self {
-        Self { index, position: u32::MAX }
-    }
-
-    /// Returns the last position before this step.
-    pub(super) const fn previous(self) -> Self {
-        match self.position.checked_sub(1) {
-            Some(position) => Self { position, ..self },
-            None => Self::end_of(self.index.saturating_sub(1)),
-        }
-    }
-}
 
 /// A step that has had no effect on one replica.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]

@@ -16,8 +16,8 @@ use tokio::{runtime::Handle, task::spawn_blocking};
 
 use super::partial::{Partial, Unpublished, failed, refuse_existing};
 use crate::{
+    codec::markers::SNAPSHOT_MAGIC,
     error::{Error, Result},
-    format::markers::SNAPSHOT_MAGIC,
 };
 
 /// Which state a backup may have.

@@ -3,7 +3,9 @@
 //! | Module | Job |
 //! | --- | --- |
 //! | `environment` | The network, the disk and the clock as traits, which the simulator implements too |
-//! | `machine` | What a node gives to a new state machine |
+//! | `machine` | What a node gives to a new state machine, and the kinds of those |
+//! | `flag` | A boolean that threads share |
+//! | `floor` | Keeps the numbers that a state issues above those of earlier timelines |
 //! | `random` | The real source of random numbers |
 //! | `state_dir` | The real directory of a state on disk, and the names of its files |
 //! | `backup_file`, `partial` | Write and read one backup, under a temporary name until it is complete |
@@ -17,6 +19,8 @@ pub(crate) mod admin;
 pub(crate) mod backup_file;
 pub(crate) mod build;
 pub mod environment;
+mod flag;
+mod floor;
 mod health;
 mod machine;
 pub(crate) mod notes;
@@ -32,9 +36,11 @@ pub(crate) mod state_dir;
 use std::pin::Pin;
 
 pub(crate) use environment::{Clock, Disk, Environment, Handler, Network, Random, StateDir};
+pub(crate) use flag::Flag;
+pub(crate) use floor::{Floor, next_id};
 pub(crate) use health::Probe;
 pub use health::{Health, Role, Status};
-pub(crate) use machine::MachineContext;
+pub(crate) use machine::{Kind, MachineContext};
 pub(crate) use random::SystemRandom;
 pub use range::Range;
 pub use reload::{Reload, Reloader};

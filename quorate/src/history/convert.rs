@@ -8,14 +8,14 @@ use super::{
     scratch::{self, Scratch},
 };
 use crate::{
-    env::state_dir::Contents,
-    error::{Error, Result},
-    format::{
+    app::Service,
+    codec::{
         decode, encode,
-        keyed::REPLY_NOT_KEPT,
         markers::{FAILED_STEP, FAILURE},
     },
-    state::Service,
+    env::state_dir::Contents,
+    error::{Error, Result},
+    once::REPLY_NOT_KEPT,
     tables::{TableService, Tables, Tx},
 };
 

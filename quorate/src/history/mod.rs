@@ -99,10 +99,11 @@ use std::{
 use quorate_core::{StateError, StateMachine};
 
 use crate::{
+    app::{Engine, OnDisk, Service},
     archive::{Archive, Reader},
     env::{StateDir, state_dir::Contents},
     error::{Error, Result},
-    state::{Engine, Machine, OnDisk, Plain, Service},
+    machine::{Machine, Plain},
     tables::{TableService, Tables},
 };
 use source::{Backup, Source};

@@ -20,11 +20,13 @@ use super::{
     tape::Tape,
 };
 use crate::{
+    app::Service,
+    apply::{Adapter as _, Replicate, Sinks, Typed},
     env::{backup_file::write_verified, partial::refuse_existing, state_dir::Contents},
     error::{Error, Result},
+    feed::Publisher,
     problem::{catch, record_panic_locations},
     replica::{Replica, Runner},
-    state::{Adapter as _, Replicate, Service, Typed, events::Publisher, sinks::Sinks},
 };
 
 /// Every comparison is checked until hashing has taken this long, and then as many as a tenth of the time allows.

@@ -13,13 +13,15 @@ use quorate_storage_redb::Identity;
 use tempfile::TempDir;
 
 use crate::{
+    app::{Engine, OnDisk},
+    apply::Sinks,
     env::{
         StateDir,
         state_dir::{Contents, Subdirectory, copy_state},
     },
     error::{Error, Result},
+    machine::DiskMachine,
     replica::Replica,
-    state::{DiskMachine, Engine, OnDisk, sinks::Sinks},
     tables::{Rows, TableService},
 };
 

@@ -6,14 +6,10 @@ use bytes::Bytes;
 use quorate_core::Entry;
 
 use crate::{
-    confirm,
-    format::codec,
+    apply::{Adapter as _, Finished, Input, Parts, Replicate, Switch, Typed, Watcher},
+    codec,
     problem::{Panic, catch},
     replica::Runner,
-    state::{
-        Adapter as _, Parts, Replicate, Switch, Typed,
-        watcher::{Finished, Input, Watcher},
-    },
 };
 
 /// One change of the state. A retry that the cluster has recognized is not a step.
@@ -95,7 +91,7 @@ pub(super) struct Steps<'a, S: Replicate> {
     visit: &'a mut dyn FnMut(&Step<'_, S>) -> bool,
     time: Option<SystemTime>,
     /// The step that has begun. Its command is a copy, because `apply` consumes the original.
-    current: Option<(confirm::Step, Decoded<S::Command>)>,
+    current: Option<(codec::Step, Decoded<S::Command>)>,
     is_done: bool,
     pub(super) count: u64,
     /// A panic of the function is the caller's own, and must not count as a step's.
@@ -116,7 +112,7 @@ impl<'a, S: Replicate> Steps<'a, S> {
 }
 
 impl<S: Typed> Watcher<S> for Steps<'_, S> {
-    fn begin(&mut self, step: confirm::Step, input: Input<'_>) {
+    fn begin(&mut self, step: codec::Step, input: Input<'_>) {
         if self.is_done {
             return;
         }
@@ -131,7 +127,7 @@ impl<S: Typed> Watcher<S> for Steps<'_, S> {
     }
 
     fn end(&mut self, finished: Finished<'_, S>) {
-        let Some((confirm::Step { index, position }, decoded)) = self.current.take() else { return };
+        let Some((codec::Step { index, position }, decoded)) = self.current.take() else { return };
         let Finished { state, hash, reply, events, failure, now, timers } = finished;
 
         let cause = match &decoded {

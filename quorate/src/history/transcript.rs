@@ -15,11 +15,11 @@ use prost::Message as _;
 
 use super::{Cause, Moment, Replay, Step};
 use crate::{
+    apply::{Adapter as _, Typed},
+    codec::hash::{self, StateHash},
     env::partial::{Partial, failed, refuse_existing},
     error::{Error, Result},
-    format::hash::{self, StateHash},
     settings::escape::escape_path,
-    state::{Adapter as _, Typed},
 };
 
 const MAGIC: &[u8] = b"quorate transcript 1\n";

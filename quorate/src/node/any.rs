@@ -25,17 +25,17 @@ use super::{
     trial::Trials,
 };
 use crate::{
+    apply::Recoder,
     cluster::{self, Running},
-    confirm::{Step, Unsettled},
+    codec::{Step, names::Application},
+    confirm::Unsettled,
     env::{
-        BoxedFuture,
+        BoxedFuture, Flag, Kind,
         backup_file::{self, Source},
         skip_file,
     },
     error::{Error, Result, Stopped},
-    format::names::Application,
     replica::DowncastReplica,
-    state::{Flag, Kind, recode::Recoder},
 };
 
 /// While a voter's disk is full, larger commands would use up the reserve, even if they are refused later.

@@ -6,10 +6,11 @@ use tracing::error;
 
 use super::{confirmation::TICKS_PER_COMPARISON, shared::NodeShared};
 use crate::{
-    confirm::{Obstacle, Standing, Step, Unsettled},
+    apply::Monitor,
+    codec::Step,
+    confirm::{Obstacle, Standing, Unsettled},
     error::{Error, Result, Stopped},
     problem::{Problem, ProblemKind},
-    state::Monitor,
 };
 
 /// How long a read or a backup waits for a doubt to end.

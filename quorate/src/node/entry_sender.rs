@@ -25,9 +25,9 @@ use super::{
     other_builds::OtherBuilds,
 };
 use crate::{
+    apply::Monitor,
     error::{Error, Result, Stopped},
     replica::{ReplicaReply, UnsettledReply},
-    state::Monitor,
 };
 
 /// The pause between two attempts on the same leader starts at this value, and grows up to [`MAX_PAUSE`].

@@ -7,9 +7,10 @@ use quorate_core::Term;
 use tokio::time::sleep;
 
 use crate::{
-    format::{envelope::Envelope, markers::KEYED},
+    apply::Monitor,
+    codec::{envelope::Envelope, markers::KEYED},
+    env::Kind,
     formation::{Survey, WallClock},
-    state::{Kind, Monitor},
 };
 
 pub(super) struct EnvelopeWriter {

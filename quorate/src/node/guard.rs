@@ -16,7 +16,7 @@ use super::{
     large_state::{self, LARGE_STATE_BYTES},
     shared::{CheckPolicy, NodeShared},
 };
-use crate::state::Monitor;
+use crate::apply::Monitor;
 
 /// The runtime needs its guard before the node exists, which is therefore attached later.
 pub(crate) struct Guard {

@@ -9,11 +9,11 @@ use tracing::error;
 
 use super::{Node, shared::NodeShared};
 use crate::{
+    apply::Typed,
+    codec::printable,
     env::BoxedFuture,
     error::Stopped,
-    format::printable,
     problem::{Backoff, Problem, ProblemKind, catch_task},
-    state::Typed,
 };
 
 impl<S: Typed> Node<S> {

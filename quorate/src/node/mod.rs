@@ -63,13 +63,12 @@ use quorate_transport_quic::Credentials;
 use tokio::time::Instant;
 
 use crate::{
-    confirm::Step,
-    env::BoxedFuture,
-    env::{Probe as _, Status, backup_file::Source},
+    apply::{Adapter as _, Reading, Replicate},
+    codec::{self, Step},
+    env::{BoxedFuture, Probe as _, Status, backup_file::Source},
     error::{Result, Stopped},
-    format::codec,
+    feed::{Events, Topic},
     replica::Replica,
-    state::{Adapter as _, Events, Reading, Replicate, events::Topic},
 };
 #[cfg(doc)]
 use crate::{env::Health, error::Error};

@@ -7,13 +7,10 @@ use tokio::time::Instant;
 
 use super::Node;
 use crate::{
+    apply::{MAX_REPLY_BYTES, Typed},
+    codec::{self, hash, values},
     error::{Error, Result},
-    format::{
-        codec, hash,
-        keyed::{self, Header, NO_ROOM, REPLY_NOT_KEPT, REUSED},
-        values,
-    },
-    state::{MAX_REPLY_BYTES, Typed},
+    once::{self, Header, NO_ROOM, REPLY_NOT_KEPT, REUSED},
 };
 
 const MAX_KEY_BYTES: usize = 255;
@@ -52,7 +49,7 @@ impl KeyLimits {
         }
 
         let lifetime_seconds = u32::try_from(self.lifetime.as_millis().div_ceil(1000)).unwrap_or(u32::MAX);
-        Ok(Header { key: keyed::id_of(key), command_hash, lifetime_seconds, max_keys: self.count })
+        Ok(Header { key: once::id_of(key), command_hash, lifetime_seconds, max_keys: self.count })
     }
 
     /// Turns a reply that stands for no command's result into an error.

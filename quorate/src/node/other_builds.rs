@@ -10,10 +10,11 @@ use tokio::{task::JoinSet, time::timeout};
 
 use super::entry_sender::Call;
 use crate::{
+    apply::Recoder,
+    codec::{batch, markers::CONTROL},
     confirm::{Count, STOPPING},
     error::Error,
-    format::{batch, keyed, markers::CONTROL},
-    state::recode::Recoder,
+    once::Header,
 };
 
 pub(super) struct OtherBuilds {
@@ -106,6 +107,6 @@ impl OtherBuilds {
 
 /// Returns the application's command in what a call submits, unless that is a tick or another entry of this crate.
 fn command_in(submitted: &Bytes) -> Option<Bytes> {
-    let command = keyed::Header::open(submitted).map_or(&submitted[..], |(_, command)| command);
+    let command = Header::open(submitted).map_or(&submitted[..], |(_, command)| command);
     command.first().is_some_and(|first| *first != CONTROL).then(|| submitted.slice_ref(command))
 }

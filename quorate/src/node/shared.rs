@@ -14,14 +14,14 @@ use tracing::error;
 
 use super::{guard::Guard, submit::Submitter, trial::Trials, versions::Offer};
 use crate::{
+    apply::Monitor,
     cluster::Operations,
-    env::Disk,
+    codec::names::Application,
+    env::{Disk, Flag, Kind},
     error::Stopped,
-    format::names::Application,
     formation::Survey,
     problem::ProblemKind,
     replica::{AnyReplica, DowncastReplica},
-    state::{Flag, Kind, Monitor},
 };
 
 /// How often a starting node checks whether the entries that it waits for have been applied.

@@ -23,12 +23,12 @@ use super::{
     other_builds::OtherBuilds,
 };
 use crate::{
-    env::BoxedFuture,
-    error::{Error, Result},
-    format::{
+    codec::{
         batch,
         envelope::{self, DEPOSED},
     },
+    env::BoxedFuture,
+    error::{Error, Result},
     problem::Supervisor,
 };
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::shared::{NodeShared, POLL};
-use crate::state::{Verdict, disk::Check};
+use crate::apply::{Check, Verdict};
 
 /// The pause between two steps of the upkeep, which bounds its rate.
 const PAUSE: Duration = Duration::from_secs(1);

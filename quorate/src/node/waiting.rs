@@ -7,8 +7,8 @@ use tokio::time::sleep;
 
 use super::Node;
 use crate::{
+    apply::Replicate,
     error::{Error, Result},
-    state::Replicate,
 };
 
 impl<S: Replicate> Node<S> {

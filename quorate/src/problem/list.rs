@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::error;
 
 use super::{Problem, ProblemKind};
-use crate::format::printable;
+use crate::codec::printable;
 
 /// How long an event that needs no repair stays in the status.
 const MEMORY: Duration = Duration::from_secs(600);

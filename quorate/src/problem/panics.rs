@@ -11,7 +11,7 @@ use std::{
     task::Poll,
 };
 
-use crate::format::printable;
+use crate::codec::printable;
 
 /// What the panic hook records.
 struct LastPanic {

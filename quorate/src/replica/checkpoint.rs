@@ -5,8 +5,8 @@ use quorate_core::{LogId, PendingCheckpoint, StateError, StateMachine};
 
 use super::Replica;
 use crate::{
+    codec::message,
     confirm::{Cause, HashReport, Outcomes},
-    format::message,
 };
 
 /// The changes of a replay stay in memory until it is verified, but for no more checkpoints than this. The replay

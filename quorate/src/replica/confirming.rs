@@ -8,9 +8,9 @@ use tracing::info;
 
 use super::{Control, Replica, SetHold, control::Recorded};
 use crate::{
+    codec::{envelope::Envelope, hash::StateHash, markers::CONTROL},
     confirm::{Cause, Count, Hold, Outcomes, Report},
     env::Disk,
-    format::{envelope::Envelope, hash::StateHash, markers::CONTROL},
     members::RaftMembers,
     problem::catch,
 };

@@ -10,11 +10,11 @@ use tracing::info;
 
 use super::{Announcement, Replica, Runner};
 use crate::{
+    apply::Switch,
+    codec::{envelope::Envelope, markers::CONTROL},
     confirm::{Report, Verdict},
     error::Stopped,
-    format::{envelope::Envelope, markers::CONTROL},
     legacy,
-    state::Switch,
 };
 
 #[derive(Clone, PartialEq, prost::Oneof)]

@@ -3,7 +3,10 @@
 use quorate_core::{Index, LogId, StateMachine, sessions};
 
 use super::{Replica, ReplicaReply, UnsettledReply};
-use crate::confirm::{Cause, Failure, MAX_STEPS, Step, Unsettled, Verdict};
+use crate::{
+    codec::Step,
+    confirm::{Cause, Failure, MAX_STEPS, Unsettled, Verdict},
+};
 
 impl<M: StateMachine> Replica<M> {
     // ---- entries ----

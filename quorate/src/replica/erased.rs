@@ -12,13 +12,10 @@ use quorate_runtime_tokio::{AnyMachine, BoxFuture};
 
 use super::{Announcement, Due, PROTOCOL, Replica};
 use crate::{
-    confirm::Step,
-    format::{CodecError, envelope::Envelope},
+    apply::{Adapter, Check, Replicate, Settings, Switch, Trial, Verdict},
+    codec::{CodecError, Step, envelope::Envelope},
+    env::Kind,
     problem::catch,
-    state::{
-        Adapter, Kind, Replicate, Switch, Trial, Verdict,
-        disk::{Check, Settings},
-    },
 };
 
 /// What a node's tasks read from its [`Replica`].

@@ -25,16 +25,18 @@ use quorate_core::{
 };
 
 use crate::{
-    confirm::{self, Count, Failure, Outcomes, Standing, Step, Unsettled},
-    error::{Error, Stopped},
-    format::{
+    apply::{Adapter as _, Monitor, Replicate, Settings},
+    codec::{
+        Step,
         markers::{CONTROL, MEMBERS},
         names::Application,
     },
+    confirm::{self, Count, Failure, Outcomes, Repeat, Standing, Unsettled},
+    env::{Floor, Kind as StateKind},
+    error::{Error, Stopped},
     legacy,
     members::{Change, MemberList, MembershipError, RaftMembers, Receipt, Record, Registry, Update},
     problem::catch,
-    state::{Adapter as _, Floor, Kind as StateKind, Monitor, Repeat, Replicate, disk::Settings},
 };
 use control::Recorded;
 use erased::AnyAdapter;

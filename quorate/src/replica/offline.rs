@@ -11,9 +11,9 @@ use quorate_core::{Entry, LogId, PendingCheckpoint, Run, StateError, StateMachin
 
 use super::{Checks, Replica, control::Recorded, switching::Releases};
 use crate::{
-    confirm::{Cause, Failure, Step},
-    format::envelope::Envelope,
-    state::{Switch, Verdict, disk::Check},
+    apply::{Check, Switch, Verdict},
+    codec::{Step, envelope::Envelope},
+    confirm::{Cause, Failure},
 };
 
 /// Tells this run's failures from those that a verdict imposes.

@@ -4,11 +4,10 @@ use quorate_core::{Index, LogId, StateMachine};
 
 use super::Replica;
 use crate::{
-    confirm::Record,
+    codec::zero,
+    confirm::{Record, Repeat},
     env::notes::RECORD,
     error::{A_RESULT, Stopped},
-    format::zero,
-    state::Repeat,
 };
 
 impl<M: StateMachine> Replica<M> {

@@ -8,13 +8,13 @@ use tracing::error;
 
 use super::{Replica, control::Recorded, switching::Releases};
 use crate::{
+    apply::Monitor,
+    codec::{markers::SNAPSHOT_MAGIC, message},
     confirm::{Count, Failure},
     error::Stopped,
-    format::{markers::SNAPSHOT_MAGIC, message},
     legacy,
     members::MemberList,
     problem::{Problem, ProblemKind, catch},
-    state::Monitor,
 };
 
 const NOT_WRITTEN: &str = "written, so there is no snapshot or backup";

@@ -5,11 +5,11 @@ use quorate_runtime_tokio::BoxFuture;
 
 use super::{Replica, Runner};
 use crate::{
+    apply::{Check, Switch, Verdict},
+    codec::{envelope::Envelope, names::Application},
     confirm::Hold,
     error::Stopped,
-    format::{envelope::Envelope, names::Application},
     members::MemberList,
-    state::{Switch, Verdict, disk::Check},
 };
 
 /// What a member says about the release that it runs. The tags are part of the log and snapshot formats.

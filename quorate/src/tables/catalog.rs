@@ -14,12 +14,15 @@ use std::{
 use serde::de::DeserializeOwned;
 
 use super::{
-    Key, index, key,
-    key::parts::{self, Part},
+    Key, index,
+    key::{
+        self,
+        parts::{self, Part},
+    },
     layer::Raw,
     row::hash_of,
 };
-use crate::format::outline::outline_of;
+use crate::codec::outline::outline_of;
 
 /// What the file needs for a row besides its key and its value.
 const ROW_OVERHEAD: usize = 8;

@@ -13,7 +13,7 @@ use super::{
     table::Schema,
     view::misfit,
 };
-use crate::state::disk::Rejected;
+use crate::machine::Rejected;
 
 /// A start without a new version checks this many rows at each end of a table, so that it stays quick.
 const SAMPLE_ROWS: usize = 500;

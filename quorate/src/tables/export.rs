@@ -16,7 +16,7 @@ use super::{
     scan::RawScan,
     store::TableFile,
 };
-use crate::state::Damaged;
+use crate::app::Damaged;
 
 const HEADER: &[u8; 5] = b"QTBL\x01";
 

@@ -20,8 +20,8 @@ use super::{
     view::misfit,
 };
 use crate::{
-    format::{codec::Declined, printable},
-    state::disk::Rejected,
+    codec::{Declined, printable},
+    machine::Rejected,
 };
 
 /// It is not UTF-8, so no table has it in its name.

@@ -158,7 +158,7 @@ use std::convert::Infallible;
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::state::{Context, OnDisk};
+use crate::{app::OnDisk, apply::Context};
 
 #[doc(inline)]
 pub use __tables_key as key;

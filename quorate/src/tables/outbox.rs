@@ -8,7 +8,10 @@ use super::{
     AnyTable, Table, Tx, View,
     table::{Schema, sealed::HasSchema},
 };
-use crate::state::{Extent, Outbox, Pending, next_id};
+use crate::{
+    env::next_id,
+    feed::{Extent, Outbox, Pending},
+};
 
 /// The key of the row that holds the last id. It stays when the outbox is empty, so that no id is used twice.
 const LAST_ID: u64 = 0;

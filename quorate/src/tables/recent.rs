@@ -18,13 +18,15 @@ use super::{
     view::misfit,
 };
 use crate::{
-    error::Stopped,
-    format::{
-        codec, printable,
+    app::Damaged,
+    apply::{Context, StepContext},
+    codec::{
+        self, printable,
         values::{altered_value, moved_value},
     },
+    error::Stopped,
+    machine::Rejected,
     problem::catch,
-    state::{Context, Damaged, StepContext, disk::Rejected},
 };
 
 /// The rows that a command has replaced, in order, unless there are too many to keep.

@@ -8,11 +8,8 @@ use quorate_core::StateError;
 
 use super::{Tx, key, row, scan::RawScan};
 use crate::{
-    format::keyed::KeyId,
-    state::{
-        Damaged,
-        keys::{KeyStore, Remembered},
-    },
+    app::Damaged,
+    once::{KeyId, KeyStore, Remembered},
 };
 
 /// It is not UTF-8, so no table of the application starts with it.

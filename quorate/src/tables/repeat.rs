@@ -4,12 +4,9 @@ use quorate_core::StateError;
 
 use super::{TableService, Tables, Tx};
 use crate::{
-    format::codec,
-    state::{
-        Context,
-        disk::Rejected,
-        repeat::{differs_in, hash_unordered, name_difference},
-    },
+    apply::{Context, differs_in, hash_unordered, name_difference},
+    codec,
+    machine::Rejected,
 };
 
 type Reply<S> = Result<<S as TableService>::Reply, <S as TableService>::Error>;

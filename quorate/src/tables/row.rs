@@ -3,7 +3,7 @@
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::layer::Raw;
-use crate::format::{CodecError, codec, hash::mix_bytes, row::RowHasher, values::lost_value, weight};
+use crate::codec::{self, CodecError, hash::mix_bytes, row::RowHasher, values::lost_value, weight};
 
 const HASH_BYTES: usize = size_of::<u64>();
 
@@ -63,7 +63,7 @@ fn check_nothing_lost<V: Serialize + DeserializeOwned>(
     row: &[u8],
 ) -> Result<(), String> {
     let has_hash = |value_hash| hash_with_key(key, value_hash) == hash_of(Some(row));
-    if crate::format::hash::of(value).is_some_and(has_hash) {
+    if crate::codec::hash::of(value).is_some_and(has_hash) {
         return Ok(());
     }
 

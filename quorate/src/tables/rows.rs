@@ -14,18 +14,14 @@ use super::{
     store::{Checkpoint, FILE, TableFile},
 };
 use crate::{
-    env::StateDir,
+    app::{Engine, Export, Managed, Upkeep},
+    apply::{Check, Context, Settings},
+    codec::{self, Declined, print::Value, printable},
+    confirm::Repeat,
+    env::{Flag, StateDir, space::Usage},
     error::Stopped,
-    format::{
-        codec::{self, Declined},
-        print::Value,
-        printable,
-    },
-    state::{
-        Context, Engine, Export, Flag, Repeat,
-        disk::{Check, Managed, Rejected, Settings, Upkeep, Usage},
-        keys::KeyStore,
-    },
+    machine::Rejected,
+    once::KeyStore,
 };
 
 /// The tables of a [`TableService`].

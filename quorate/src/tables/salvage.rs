@@ -13,7 +13,7 @@ use super::{
     scan::RawScan,
     store::{Checkpoint, Inspection, TableFile},
 };
-use crate::{env::StateDir, state::disk::is_damage};
+use crate::{env::StateDir, machine::is_damage};
 
 /// How often a range whose two ends are unreadable is halved in search of intact rows.
 const SPLITS: u32 = 12;

@@ -14,12 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{AnyTable, Index, Rows, Table, TableApp, Tx, View, merge::Source, verify_file};
 use crate::{
+    app::{Damaged, Engine as _, Managed as _},
+    apply::{Check, Context, Settings},
+    codec,
+    confirm::Repeat,
     env::{StateDir, state_dir::Subdirectory},
-    format::codec,
-    state::{
-        Context, Damaged, Engine as _, Repeat,
-        disk::{Check, Managed as _, Settings},
-    },
 };
 
 type Key = (u8, i8);
@@ -215,7 +214,7 @@ fn check(view: &View, model: &Model, random: u64) {
 async fn tables_behave_like_a_map() {
     let dir = tempfile::tempdir().unwrap();
     let mut rows = open(&dir);
-    let mut cx = Context::<crate::state::Nothing>::default();
+    let mut cx = Context::<crate::app::Nothing>::default();
 
     let mut model = Model::new();
     let mut durable = Model::new();
@@ -358,7 +357,7 @@ async fn only_damage_in_a_page_that_is_in_use_is_reported() {
     assert!(scrub(&rows).unwrap().contains("wrong checksum"));
 
     drop(rows);
-    assert!(crate::state::disk::is_damage(&verify_file(&dir.path().join("state")).unwrap_err()));
+    assert!(crate::machine::is_damage(&verify_file(&dir.path().join("state")).unwrap_err()));
 }
 
 #[tokio::test]

@@ -26,8 +26,8 @@ use super::{
     view::{self, Bounds},
 };
 use crate::{
-    format::{CodecError, codec::Declined, printable, row::RowHasher, write_command},
-    state::disk::Rejected,
+    codec::{CodecError, Declined, printable, row::RowHasher, write_command},
+    machine::Rejected,
 };
 
 /// The memory that a change takes besides its key and row.

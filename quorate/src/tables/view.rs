@@ -25,8 +25,9 @@ use super::{
     table::Schema,
 };
 use crate::{
-    format::{print::Value, printable},
-    state::{Flag, disk::Rejected},
+    codec::{print::Value, printable},
+    env::Flag,
+    machine::Rejected,
 };
 
 /// The first key of a range, and the first one after it.

@@ -47,11 +47,12 @@ use tokio::{
 };
 
 use crate::{
+    app::Service,
+    apply::Replicate,
     builder::Builder,
     env::Clock,
     error::{Error, Result},
     node::Node,
-    state::{Replicate, Service},
 };
 use network::{Switch, address};
 

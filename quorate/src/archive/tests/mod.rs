@@ -25,10 +25,10 @@ use super::{
     names::{BackupId, Name, SegmentName, system_time},
 };
 use crate::{
+    app::App,
     env::{Clock, Handler, Network},
     error::Error,
     members::PeerControl,
-    state::App,
     testing::Cluster,
 };
 

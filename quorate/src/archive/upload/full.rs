@@ -19,9 +19,9 @@ use crate::{
         inventory::Backup,
         names::{BackupId, Name, micros},
     },
+    codec::markers::SNAPSHOT_MAGIC,
     env::backup_file::blocking,
     error::Error,
-    format::markers::SNAPSHOT_MAGIC,
 };
 
 const PART_BYTES: usize = 4 << 20;

@@ -43,7 +43,7 @@ use tracing::warn;
 
 use super::{Archive, DAY, Inventory, Keeper, inventory::Position, names::SegmentName, objects::Objects};
 use crate::{
-    confirm::Step,
+    codec::Step,
     env::{BoxedFuture, space::Space},
     formation::{Survey, WallClock},
     problem::Backoff,

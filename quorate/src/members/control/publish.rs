@@ -68,9 +68,10 @@ mod tests {
 
     use super::{super::view::View, *};
     use crate::{
+        app::Nothing,
+        machine::Machine,
         members::RaftMembers,
         replica::{PROTOCOL, Replica},
-        state::{Machine, Nothing},
     };
 
     #[tokio::test]

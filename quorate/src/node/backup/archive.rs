@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::{archive::Host, confirm::Step, env::space::Space, node::shared::NodeShared};
+use crate::{archive::Host, codec::Step, env::space::Space, node::shared::NodeShared};
 
 pub(in crate::node) struct NodeHost {
     node: Arc<NodeShared>,

@@ -21,12 +21,12 @@ use super::Options;
 use crate::{
     env::BoxedFuture,
     error::{Error, Result},
+    feed::Extent,
     node::{
         gauges::{self, GaugeShare},
         shared::NodeShared,
     },
     problem::{Problem, ProblemKind, catch_task},
-    state::Extent,
 };
 
 /// The most ids in one command. No more delivered items wait for the next one, which limits what a new leader repeats.

@@ -17,10 +17,11 @@ use quorate_runtime_tokio::{BoxFuture, Consistency};
 
 use super::Node;
 use crate::{
+    apply::Typed,
+    codec::printable,
     env::BoxedFuture,
     error::{Error, Result, Stopped},
-    format::printable,
-    state::{Extent, Pending, Typed},
+    feed::{Extent, Pending},
 };
 use courier::{Attempt, Source};
 

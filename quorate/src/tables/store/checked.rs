@@ -23,7 +23,7 @@ use std::{
 use redb::StorageBackend;
 
 use super::stamps;
-use crate::state::{Flag, disk::DamagedPage};
+use crate::{env::Flag, machine::DamagedPage};
 
 pub(super) const PAGE: u64 = 4096;
 const GROUP: u64 = PAGE / 4;

@@ -39,11 +39,9 @@ use super::{
     recent::Recent,
 };
 use crate::{
-    env::StateDir,
-    state::{
-        Damaged, Flag,
-        disk::{Rejected, Upkeep},
-    },
+    app::{Damaged, Upkeep},
+    env::{Flag, StateDir},
+    machine::Rejected,
 };
 use checked::{CheckedFile, as_writer};
 use layout::Sizes;

@@ -23,9 +23,9 @@ use super::{
     stored::table_if_exists,
 };
 use crate::{
+    app::Damaged,
     env::StateDir,
     legacy::TABLES_WITHOUT_LAYOUT,
-    state::Damaged,
     tables::{View, catalog::Summary, export::for_each_row},
 };
 
@@ -41,7 +41,7 @@ pub(super) struct StoredCheckpoint {
 
 /// The checkpoint's data ends with its own CRC-32C, which a plain one of the whole would cancel out.
 pub(super) fn checksum(checkpoint: &[u8]) -> u32 {
-    crate::format::hash::mix_bytes(0, checkpoint) as u32
+    crate::codec::hash::mix_bytes(0, checkpoint) as u32
 }
 
 pub(super) fn open(
@@ -82,7 +82,7 @@ pub(super) fn open(
 /// Reads all of the tables in the directory `state`, if it has any.
 ///
 /// # Errors
-/// [Damage](crate::state::disk::is_damage), or an error of the disk.
+/// [Damage](crate::machine::is_damage), or an error of the disk.
 pub(crate) fn verify_file(state: &Path) -> Result<(), StateError> {
     if !state.join(FILE).try_exists()? {
         return Ok(());

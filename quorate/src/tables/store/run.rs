@@ -11,7 +11,7 @@ use redb::{AccessGuard, ReadTransaction, TableDefinition, WriteTransaction};
 
 use super::{ByteRange, ByteTable, Result, corrupted};
 use crate::{
-    format::hash::{mix_bytes, scramble},
+    codec::hash::{mix_bytes, scramble},
     tables::{
         layer::Ranges,
         merge::{Direction, Entry},

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, mem, sync::PoisonError};
 use quorate_core::StateError;
 
 use super::{FILE, Shared, checked::bytes_of, opening::Inspection};
-use crate::state::disk::{Rejected, is_damage};
+use crate::machine::{Rejected, is_damage};
 
 /// The pages that each step reads: 2 MiB.
 const STEP_PAGES: u64 = 512;

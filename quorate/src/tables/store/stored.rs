@@ -16,7 +16,7 @@ use super::{
     run::{KeyHash, Run},
 };
 use crate::{
-    state::disk::Usage,
+    env::space::Usage,
     tables::{
         catalog::Summary,
         layer::Raw,

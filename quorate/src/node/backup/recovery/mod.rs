@@ -28,8 +28,8 @@ use crate::{
         state::is_held_back,
         system::{NODE_FILE, has_snapshot, note_pending},
     },
+    machine::is_damage,
     replica::{Control, is_own_entry},
-    state::disk::is_damage,
     tables::verify_file,
 };
 use copy::Copy;

@@ -17,8 +17,8 @@ use crate::{
         backup_file::is_application,
         state_dir::{Contents, DAMAGED, STATE, Subdirectory, TABLES, UNFINISHED, has_state, kept_paths},
     },
+    machine::checkpoint_position,
     replica::{Control, is_own_entry},
-    state::disk::checkpoint_position,
     tables::{Salvage, verify_file},
 };
 
