@@ -170,6 +170,9 @@ mod once;
 mod confirm;
 
 #[cfg(feature = "node")]
+mod task;
+
+#[cfg(feature = "node")]
 pub mod cluster;
 
 #[cfg(feature = "node")]

@@ -62,7 +62,7 @@
 #[cfg(doc)]
 use crate::node::Node;
 pub use crate::{
+    feed::Delivery,
     feed::{Outbox, Pending},
-    node::Delivery,
     tables::outbox::OutboxTable,
 };

@@ -39,7 +39,7 @@ pub fn machine<S: Service>(state: S, version: u32, observer: Arc<dyn Observer<S>
 
 /// Returns a replica that belongs to no node.
 pub fn replica<S: Service>(state: S) -> Replica<Machine<S>> {
-    Replica::new::<S>(Machine::new(state), Arc::default())
+    Replica::new::<S>(Machine::new(state), Arc::default(), Arc::default())
         .expect("a state in memory has no checkpoint to read")
 }
 

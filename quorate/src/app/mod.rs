@@ -1,4 +1,8 @@
-//! DOC
+//! The traits that an application implements.
+//!
+//! [`App`] is the simplest: a serde value with an `apply`. A [`Service`] also gets a [`Context`](crate::apply::Context), and
+//! every `App` is one. An [`Engine`] keeps its state in a database. The [`tables`](crate::tables) are this crate's own
+//! engine, for which a node does more: they are [`Managed`].
 
 mod engine;
 mod managed;

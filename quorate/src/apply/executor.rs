@@ -169,7 +169,8 @@ impl Executor {
         let _in_step = self.floor.enter();
 
         let sinks = self.sinks.get::<S>();
-        let monitor = sinks.map(|sinks| &*sinks.monitor).filter(|monitor| monitor.failures.are_allowed.get());
+        let monitor =
+            sinks.map(|sinks| &*sinks.monitor).filter(|monitor| monitor.confirm.failures.are_allowed.get());
         let error = &mut self.error;
         let watcher = watcher.map(|watcher| watcher as &mut dyn Watcher<S>);
         let mut run = Run {
@@ -196,8 +197,8 @@ impl Executor {
         self.timing = run.cx.timing;
         if let Some(sinks) = sinks {
             let is_idle_tick = run.steps == 0;
-            sinks.monitor.failures.set_outcome(run.outcome.unwrap_or(0));
-            sinks.monitor.failures.set_running(None);
+            sinks.monitor.confirm.failures.set_outcome(run.outcome.unwrap_or(0));
+            sinks.monitor.confirm.failures.set_running(None);
             sinks.monitor.stopwatch.follow(&self.timing, is_idle_tick);
         }
 

@@ -80,7 +80,7 @@ fn decode<C: DeserializeOwned>(encoded: &[u8]) -> Option<C> {
 mod tests {
     use serde::Deserialize;
 
-    use crate::codec::*;
+    use super::*;
 
     #[derive(Serialize, Deserialize)]
     #[serde(deny_unknown_fields)]

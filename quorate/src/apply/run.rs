@@ -171,7 +171,7 @@ impl<'a, S: Typed> Run<'a, S> {
     pub(crate) fn set_running(&self, timer: Option<u32>) {
         if let Some(sinks) = self.sinks {
             let place = Place { index: self.applied_at.0, position: timer };
-            sinks.monitor.failures.set_running(Some(place));
+            sinks.monitor.confirm.failures.set_running(Some(place));
         }
     }
 
@@ -186,7 +186,7 @@ impl<'a, S: Typed> Run<'a, S> {
         }
 
         // An earlier step has left the state half changed. Nothing more runs on it until it has been restored.
-        if self.monitor.is_some_and(|monitor| monitor.failures.is_state_broken.get()) {
+        if self.monitor.is_some_and(|monitor| monitor.confirm.failures.is_state_broken.get()) {
             return Outcome::Failed { step, is_dropped: false };
         }
 
@@ -197,7 +197,7 @@ impl<'a, S: Typed> Run<'a, S> {
         }
 
         let place = Place { index: step.index, position: is_timer.then_some(step.position) };
-        if let Some(skipped) = self.monitor.and_then(|monitor| monitor.failures.skips(step, place)) {
+        if let Some(skipped) = self.monitor.and_then(|monitor| monitor.confirm.failures.skips(step, place)) {
             self.notify_watcher(None, Some(SKIPPED));
             return Outcome::Failed { step, is_dropped: skipped.is_dropped };
         }
@@ -261,9 +261,9 @@ impl<'a, S: Typed> Run<'a, S> {
         };
         monitor.problems.note("step", Problem::new(ProblemKind::Application, &why, advice));
 
-        if let Err(stopped) = monitor.failures.fail(step, place, why) {
+        if let Err(stopped) = monitor.confirm.failures.fail(step, place, why) {
             *self.error = Some(stopped.to_string());
-            monitor.fail(stopped);
+            monitor.fault.set(stopped);
         }
     }
 
@@ -292,7 +292,7 @@ impl<'a, S: Typed> Run<'a, S> {
             if S::PrivateAdapter::KIND.is_on_disk() {
                 panic.resume();
             }
-            monitor.failures.is_state_broken.set(true);
+            monitor.confirm.failures.is_state_broken.set(true);
         }
         panic.to_string()
     }
@@ -362,7 +362,7 @@ impl<'a, S: Typed> Run<'a, S> {
             && !self.cx.events.is_empty()
         {
             let step = Step { index: self.applied_at.0, position: self.steps - 1 };
-            survive("publishing an event", || sinks.publish(step, self.cx.events.drain(..)));
+            survive("publishing an event", || sinks.gate.publish(step, self.cx.events.drain(..)));
         }
         self.cx.events.clear();
 

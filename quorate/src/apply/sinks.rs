@@ -1,34 +1,16 @@
 //! What connects a [`Machine`](crate::Machine) to the node that runs it. None of it is replicated.
 
-use std::{
-    any::Any,
-    collections::VecDeque,
-    fmt,
-    panic::AssertUnwindSafe,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{any::Any, fmt, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
-use quorate_core::{Index, LogId};
+use quorate_core::LogId;
 
 use super::{monitor::Monitor, replicate::Replicate};
-use crate::{
-    codec::Step,
-    feed::{Gap, Publisher},
-};
+use crate::feed::{Gate, Publisher};
 
 pub(crate) struct Sinks<S: Replicate> {
-    pub(crate) events: Publisher<S::Event>,
+    pub(crate) gate: Gate<S::Event>,
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) observer: Option<Arc<dyn Observer<S>>>,
-    outbox: Mutex<Outbox<S::Event>>,
-}
-
-struct Outbox<E> {
-    /// The last step with events. Those of a replay have been published before.
-    last: Step,
-    /// The events of the steps that may not be shown yet.
-    held: VecDeque<(Step, E)>,
 }
 
 impl<S: Replicate> Sinks<S> {
@@ -37,62 +19,14 @@ impl<S: Replicate> Sinks<S> {
         monitor: Arc<Monitor>,
         observer: Option<Arc<dyn Observer<S>>>,
     ) -> Self {
-        Self {
-            events,
-            monitor,
-            observer,
-            outbox: Mutex::new(Outbox { last: Step::default(), held: VecDeque::new() }),
-        }
-    }
-
-    /// Sends the events of `step` to the subscribers, once the step is known to stand.
-    pub(crate) fn publish(&self, step: Step, events: impl Iterator<Item = S::Event>) {
-        let mut outbox = self.outbox();
-        let is_replayed = step <= outbox.last;
-        if is_replayed || self.monitor.is_withdrawn.get() {
-            return;
-        }
-        outbox.last = step;
-
-        if self.monitor.failures.are_undecided.get() || self.monitor.holds_results.get() {
-            outbox.held.extend(events.map(|event| (step, event)));
-        } else {
-            for event in events {
-                self.send(step, event);
-            }
-        }
-    }
-
-    /// Sends the held events, up to the first step that may not be shown.
-    pub(crate) fn release(&self, may_show: &dyn Fn(Step) -> bool) {
-        let mut outbox = self.outbox();
-        let decided = outbox.held.partition_point(|(step, _)| may_show(*step));
-        for (step, event) in outbox.held.drain(..decided) {
-            // A rebuild skips a step that had succeeded here, if its verdict has arrived meanwhile.
-            if !self.monitor.failures.is_skipped(step) {
-                self.send(step, event);
-            }
-        }
-    }
-
-    pub(crate) fn report_gap(&self) {
-        self.outbox().held.clear();
-        let _no_subscribers = self.events.send(Err(Gap::Snapshot));
-    }
-
-    fn send(&self, step: Step, event: S::Event) {
-        let _no_subscribers = self.events.send(Ok((Index(step.index), event)));
-    }
-
-    fn outbox(&self) -> MutexGuard<'_, Outbox<S::Event>> {
-        self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
+        Self { gate: Gate::new(events, monitor.confirm.clone()), monitor, observer }
     }
 }
 
 impl<S: Replicate> Clone for Sinks<S> {
     /// Returns the sinks for another state machine.
     fn clone(&self) -> Self {
-        Self::new(self.events.clone(), self.monitor.clone(), self.observer.clone())
+        Self::new(self.gate.events.clone(), self.monitor.clone(), self.observer.clone())
     }
 }
 
@@ -183,42 +117,5 @@ impl Eq for ErasedSinks {}
 impl fmt::Debug for ErasedSinks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("..")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{app::Service, apply::Context, confirm::Verdict};
-
-    #[derive(Clone, serde::Serialize, serde::Deserialize)]
-    struct Bell;
-
-    impl Service for Bell {
-        type Command = ();
-        type Reply = ();
-        type Event = ();
-
-        fn apply(&mut self, (): (), _: &mut Context<Self>) {}
-    }
-
-    #[test]
-    fn the_held_events_of_a_step_that_has_failed_are_dropped() {
-        let (events, mut subscriber) = tokio::sync::broadcast::channel(8);
-        let sinks = Sinks::<Bell>::new(events, Arc::default(), None);
-        let steps = [1, 2].map(|index| Step { index, position: 0 });
-
-        sinks.monitor.holds_results.set(true);
-        for step in steps {
-            sinks.publish(step, [()].into_iter());
-        }
-        sinks
-            .monitor
-            .failures
-            .skip(Verdict { failed: vec![steps[0]], ..Verdict::default() }.failures(), true);
-        sinks.release(&|_| true);
-
-        assert!(matches!(subscriber.try_recv(), Ok(Ok((Index(2), ())))));
-        assert!(subscriber.is_empty());
     }
 }

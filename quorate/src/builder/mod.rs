@@ -26,7 +26,7 @@ use crate::{
     cluster::backup::Schedule,
     env::{Health, state_dir::Contents},
     formation::Manual,
-    node::KeyLimits,
+    once::KeyLimits,
     settings::{Trust, from_secrets},
 };
 

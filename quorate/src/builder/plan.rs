@@ -10,16 +10,16 @@ use crate::{
     apply::{Monitor, Recoder},
     cluster::{self, DiskSpace},
     codec::{envelope, names::Application},
-    confirm::{Failure, Record},
+    confirm::{Checks, Guard, Record},
     env::{BoxedFuture, Environment, Kind, MachineContext, build, notes},
     error::{Error, Result},
     formation::{RaftBuilder, Settings, Start, address::Address, system},
     legacy::RecordedHash,
     members::control::{RegistryType, Seats},
-    node::{CheckPolicy, Guard, Limits, Options, entry_overhead},
+    node::{Limits, Options, entry_overhead},
     problem::record_panic_locations,
-    replica::Checks,
     settings,
+    upgrade::OwnRelease,
 };
 
 /// The highest [`Builder::max_command_bytes`]. With its overhead, such a command fits into the largest log entry.
@@ -95,19 +95,12 @@ impl Plan {
             let executable = if is_real && kind.is_typed() { build::checksum().await } else { 0 };
             record_panic_locations();
 
-            let policy = CheckPolicy {
-                build: build_of(executable, type_name),
-                tick: config.election_timeout,
-                switches_manually: builder.switch_manually,
-                large_state_bytes: builder.hooks.large_state_bytes,
-            };
-
             let options = Options {
                 kind,
-                release: version,
-                application,
+                build: build_of(executable, type_name),
+                tick: config.election_timeout,
+                release: OwnRelease { version, application, switches_manually: builder.switch_manually },
                 recoder,
-                policy,
                 limits,
                 initial_hash,
                 operations,
@@ -126,12 +119,10 @@ impl Plan {
         // A machine that only tries a backup has no directory of its own.
         let node = context.identities.first().map(|identity| identity.node.0);
         let note = |name| if node.is_some() { context.disk.read_note(name) } else { Vec::new() };
-        let build = self.options.policy.build;
+        let build = self.options.build;
 
-        // The operator's word also covers a step that fails now.
         let is_accepting = !note(notes::KEEP_STATE).is_empty();
-        monitor.is_accepting.set(is_accepting);
-        monitor.failures.set_build(if is_accepting { Failure::EVERY_BUILD } else { build });
+        monitor.confirm.begin_replay(build, is_accepting);
 
         let snapshot_bytes = self.builder.config.snapshots.bytes;
         let max_unconfirmed = snapshot_bytes.saturating_mul(UNCONFIRMED_SNAPSHOTS).max(MIN_UNCONFIRMED);
@@ -156,13 +147,17 @@ impl Plan {
         dir: Option<PathBuf>,
     ) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
-            let Options { policy, kind, operations, .. } = &self.options;
+            let Options { tick, kind, operations, .. } = &self.options;
             if let Some(dir) = dir
                 && kind.is_typed()
             {
-                self.skips.install(monitor, &dir, &operations.health, policy.tick).await;
+                self.skips.install(monitor, &dir, &operations.health, *tick).await;
             }
         })
+    }
+
+    pub(super) fn guard(&self, monitor: &Monitor) -> Arc<Guard> {
+        Guard::new(monitor.confirm.clone(), self.builder.hooks.large_state_bytes)
     }
 
     pub(super) fn disk_space(&self) -> Arc<DiskSpace> {
@@ -170,7 +165,7 @@ impl Plan {
     }
 
     pub(super) fn begin(&self, registry: RegistryType) -> BoxedFuture<'static, Result<Start>> {
-        self.builder.clone().begin(self.options.release, registry)
+        self.builder.clone().begin(self.options.release.version, registry)
     }
 
     /// Adjusts Raft's settings for the replica that reports to `monitor`.
@@ -183,7 +178,7 @@ impl Plan {
     ) -> RaftBuilder {
         let guard = space.guard(Some(guard.clone()));
         let raft = raft.leader_preference(self.builder.priority).max_snapshot_speedup(self.snapshot_speedup);
-        let abandon_after = self.options.policy.tick * ABANDON_TICKS;
+        let abandon_after = self.options.tick * ABANDON_TICKS;
         let raft =
             raft.guard_snapshots(guard).abandon_state_machine_after(abandon_after).resend(Resend::ByCaller);
 

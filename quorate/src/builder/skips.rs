@@ -51,7 +51,7 @@ impl Skips {
         match ReplayNote::open(dir) {
             Ok((note, crashed_at)) => {
                 suspects = note.suspects();
-                monitor.failures.begin_noting(note);
+                monitor.confirm.failures.begin_noting(note);
 
                 if let Some(place) = crashed_at {
                     let problem = report_crash(monitor, place);
@@ -65,7 +65,7 @@ impl Skips {
         // Only suspects are skipped without a try, so that a wrong number cannot erase a command that was
         // acknowledged, or fail a later one.
         let places = self.0.iter().copied().chain(skip_file::read(dir)).collect();
-        monitor.failures.set_operators_skips(&places, &suspects);
+        monitor.confirm.failures.set_operators_skips(&places, &suspects);
         if !self.0.is_empty() {
             self.report(monitor, &suspects);
         }

@@ -26,9 +26,10 @@ use crate::{
     formation::{self, RaftBuilder},
     machine::{DiskMachine, Machine, Plain},
     members::{Registry, control::RegistryType},
-    node::{AnyNode, Guard, Node},
+    node::{AnyNode, Node, ReplicaLinks},
     replica::Replica,
     tables::{Rows, TableService, Tables},
+    upgrade::CurrentVersion,
 };
 
 /// Starts one durable node without peers, which keeps its data in `dir`. To grow it later, start it with
@@ -108,7 +109,7 @@ impl Builder {
     /// As [`Builder::start`].
     pub async fn start_machine<M: StateMachine>(self, mut new: impl FnMut() -> M) -> Result<Node<Plain<M>>> {
         // Creating a replica refuses a state machine that it cannot run.
-        let replica = Replica::new::<Plain<M>>(new(), Arc::default());
+        let replica = Replica::new::<Plain<M>>(new(), Arc::default(), Arc::default());
         let initial_hash = replica.map(|replica| replica.machine().state_hash());
         self.start_node(initial_hash, move |_, _| ready(Ok(new()))).await
     }
@@ -212,6 +213,7 @@ async fn attempt<S: Replicate, F: Future<Output = Result<S::Machine>>>(
     new: impl Fn(MachineContext, Sinks<S>) -> F,
 ) -> Result<Node<S>> {
     let monitor = &sinks.monitor;
+    let version = &Arc::<CurrentVersion>::default();
     let new_replica = |context: MachineContext| {
         let (checks, record) = plan.checks(&context, monitor);
         // A machine that only tries a backup has no directory of its own.
@@ -221,25 +223,27 @@ async fn attempt<S: Replicate, F: Future<Output = Result<S::Machine>>>(
         let machine = new(context, sinks.clone());
         async move {
             watched.await;
-            let replica = Replica::new::<S>(machine.await?, monitor.clone())?;
+            let replica = Replica::new::<S>(machine.await?, monitor.clone(), version.clone())?;
             Ok(AnyMachine::new(replica.with_checks(checks, record)))
         }
     };
 
     let start = plan.begin(RegistryType::of::<Replica<S::Machine>>()).await?;
-    let guard = Guard::new(monitor.clone(), plan.options.policy);
+    let guard = plan.guard(monitor);
     let space = plan.disk_space();
     let member = start.run(new_replica, |raft| plan.tune(raft, monitor, &space, &guard)).await;
     let member = member.map_err(|error| root_cause(error, monitor))?;
 
     let running = Running::new(member, space, &plan.options.operations);
-    let node = AnyNode::start(running, Replica::<S::Machine>::downcast, guard, &plan.options).await?;
-    Ok(Node::new(node, sinks.events.downgrade()))
+    let readers = Replica::<S::Machine>::readers(running.member.raft());
+    let links = ReplicaLinks { monitor: monitor.clone(), version: version.clone(), guard, readers };
+    let node = AnyNode::start(running, links, &plan.options).await?;
+    Ok(Node::new(node, sinks.gate.events.downgrade()))
 }
 
 /// Prefers the replica's own reason for failing to what the runtime has made of it.
 fn root_cause(error: Error, monitor: &Monitor) -> Error {
-    match monitor.fault() {
+    match monitor.fault.get() {
         Some(fault) if !matches!(error, Error::Backup(_)) => fault.clone().into(),
         _ => error,
     }

@@ -17,7 +17,7 @@ use crate::{
     archive,
     error::{Error, Result},
     formation::address::Address,
-    node::KeyLimits,
+    once::KeyLimits,
     settings::{self, SECRET_VARIABLE, Trust, escape::escape, redact::redact},
 };
 

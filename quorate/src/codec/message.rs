@@ -1,7 +1,10 @@
-//! A protobuf message in a snapshot, preceded by its length as 4 little-endian bytes.
+//! Frames a protobuf message: with its length as 4 little-endian bytes in a snapshot, and with a marker in the log.
 
+use bytes::Bytes;
 use prost::Message;
 use quorate_core::{Sink, Source, StateError};
+
+use super::markers::CONTROL;
 
 /// Bounds the allocation for a message of a damaged snapshot.
 const MAX_BYTES: u32 = 16 << 20;
@@ -28,4 +31,9 @@ pub(crate) fn write(message: &impl Message, out: &mut dyn Sink) -> Result<(), St
     let bytes = message.encode_to_vec();
     out.put(&u32::try_from(bytes.len())?.to_le_bytes())?;
     out.put(&bytes)
+}
+
+/// Returns a control entry: [`CONTROL`], followed by `message`.
+pub(crate) fn control_entry(message: &impl prost::Message) -> Bytes {
+    [&[CONTROL][..], &message.encode_to_vec()].concat().into()
 }

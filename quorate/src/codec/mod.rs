@@ -14,7 +14,7 @@
 //! | `batch` | Joins several commands, or their replies |
 //! | `envelope` | Carries the time, a seed and a fence through the log |
 //! | `step` | Names one command or timer in the log |
-//! | `message` | Frames a protobuf message in a snapshot |
+//! | `message` | Frames a protobuf message in a snapshot or a control entry |
 //! | `stream` | Adapts a snapshot's source and sink to `std::io` |
 
 pub(crate) mod batch;

@@ -320,11 +320,11 @@ impl<S: Replicate> Replay<S> {
             return Err(failed(error));
         }
 
-        let departure = replica.departure(&mut self.matched);
+        let departure = replica.checker.departure(&mut self.matched);
         if let Some(why) = departure {
             return Err(why);
         }
-        self.hash_time += replica.take_hash_time();
+        self.hash_time += replica.checker.take_hash_time();
 
         let Some(scratch) = &mut self.scratch else { return Ok(()) };
         scratch.applied(replica, entry.id, entry.payload.len()).map_err(failed)
@@ -341,7 +341,7 @@ impl<S: Replicate> Replay<S> {
             Stop::Index(last) if is_over_budget() => self.tape.last_confirmed_by(last),
             Stop::Index(_) | Stop::Clock(_) => 0,
         };
-        self.replica.skip_comparisons_before(first_to_check);
+        self.replica.checker.skip_comparisons_before(first_to_check);
     }
 
     /// Checks that running out of entries has reached `stop`.
@@ -590,7 +590,8 @@ pub(super) fn new_replica<S: Replicate>(
     let monitor = sinks.monitor.clone();
 
     let machine = new(sinks)?;
-    let replica = Replica::new::<S>(machine, monitor).map_err(|error| Error::Replay(error.to_string()))?;
+    let replica = Replica::new::<S>(machine, monitor, Arc::default())
+        .map_err(|error| Error::Replay(error.to_string()))?;
     Ok(replica.offline(compares))
 }
 

@@ -108,7 +108,7 @@ impl Tape {
                     // No further verdict can come, so what has failed on the uploader stays failed.
                     let failed = self.segments.iter().flat_map(|segment| &segment.failed);
                     let failed_ahead = failed.filter(|step| step.index >= index).copied().collect();
-                    replica.skip_undecided(failed_ahead);
+                    replica.checker.skip_undecided(failed_ahead);
                     return;
                 }
             };
@@ -116,7 +116,7 @@ impl Tape {
             for run in &segment.runs {
                 self.ahead_bytes += run.bytes();
 
-                let comparison = replica.preview(run);
+                let comparison = replica.checker.preview(run);
                 let latest = self.confirmations.back().map_or(index, |it| it.comparison);
                 if comparison > latest {
                     self.confirmations.push_back(Confirmation { comparison, confirmed_by: run.last().0 });

@@ -13,15 +13,17 @@ impl NodeShared {
     pub(super) async fn administer(&self, action: Action) -> Result<String> {
         let nothing = |()| String::new();
         match action {
-            Action::SwitchVersion(()) => match self.switch_version().await {
+            Action::SwitchVersion(()) => match self.switcher.switch_version().await {
                 Ok(version) => Ok(version.to_string()),
                 // The switch may have been proposed by then.
                 Err(Error::Unavailable(why)) => Err(Error::Unknown(why)),
                 Err(error) => Err(error),
             },
-            Action::KeepState(id) => self.keep_state(NodeId(id), false).await.map(nothing),
-            Action::KeepStateForRollback(id) => self.keep_state(NodeId(id), true).await.map(nothing),
-            Action::ResetClock(()) => self.reset_clock().await.map(nothing),
+            Action::KeepState(id) => self.confirmer.keep_state(NodeId(id), false).await.map(nothing),
+            Action::KeepStateForRollback(id) => {
+                self.confirmer.keep_state(NodeId(id), true).await.map(nothing)
+            }
+            Action::ResetClock(()) => self.ticker.reset_clock().await.map(nothing),
             _ => Err(Error::Refused("unexpected request".into())),
         }
     }

@@ -2,12 +2,12 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
-use quorate_core::{Index, NodeId, Term};
+use quorate_core::{NodeId, Term};
 use quorate_runtime_tokio::{self as runtime, StopReason};
 use tokio::{
     task::JoinSet,
@@ -16,44 +16,24 @@ use tokio::{
 
 use super::{
     backup::NodeHost,
-    envelope_writer::EnvelopeWriter,
-    guard::Guard,
-    other_builds::OtherBuilds,
-    shared::{CheckPolicy, NodeShared},
-    submit::{Limits, Submitter},
+    shared::{NodeShared, Options, ReplicaLinks},
     tasks::{EARLY_TASKS, TASKS, Task},
-    trial::Trials,
 };
 use crate::{
-    apply::Recoder,
-    cluster::{self, Running},
-    codec::{Step, names::Application},
+    cluster::Running,
+    codec::Step,
     confirm::Unsettled,
     env::{
-        BoxedFuture, Flag, Kind,
+        BoxedFuture,
         backup_file::{self, Source},
         skip_file,
     },
     error::{Error, Result, Stopped},
-    replica::DowncastReplica,
+    task::{NodeContext, Submit as _},
 };
 
 /// While a voter's disk is full, larger commands would use up the reserve, even if they are refused later.
 const MAX_BYTES_WITHOUT_SPACE: usize = 64 << 10;
-
-/// The settings that a node needs once its member runs.
-pub(crate) struct Options {
-    pub(crate) kind: Kind,
-    /// The version of the application's release.
-    pub(crate) release: u32,
-    pub(crate) application: Application,
-    pub(crate) recoder: Option<Recoder>,
-    pub(crate) policy: CheckPolicy,
-    pub(crate) limits: Limits,
-    /// The hash of the state with which this node was started.
-    pub(crate) initial_hash: Option<u64>,
-    pub(crate) operations: cluster::Options,
-}
 
 /// Implements the calls of a [`Node`](super::Node). Dropping it stops the node.
 pub(crate) struct AnyNode {
@@ -66,44 +46,10 @@ impl AnyNode {
     /// Waits until the member may serve, and shuts it down if it stops first.
     pub(crate) fn start(
         running: Running,
-        replica: DowncastReplica,
-        guard: Arc<Guard>,
+        links: ReplicaLinks,
         options: &Options,
     ) -> BoxedFuture<'_, Result<Self, Stopped>> {
-        let member = &running.member;
-        let monitor = guard.monitor.clone();
-        let raft = member.raft().clone();
-        let envelopes = EnvelopeWriter::new(member.survey(), monitor.clone(), options.kind);
-        let CheckPolicy { build, tick, .. } = options.policy;
-        let other_builds =
-            options.recoder.map(|recoder| OtherBuilds::new(raft.clone(), recoder, build, tick));
-
-        let shared = Arc::new(NodeShared {
-            submitter: Submitter::new(raft.clone(), other_builds, options.limits, envelopes),
-            raft,
-            replica,
-            operations: running.operations.clone(),
-            monitor,
-            survey: member.survey(),
-            policy: options.policy,
-            kind: options.kind,
-            release: options.release,
-            application: options.application.clone(),
-            disk: member.disk(),
-            dir: member.dir(),
-            trials: Trials::default(),
-            guard,
-            has_run_before: member.has_run_before(),
-            has_started: Flag::default(),
-            has_announced: Flag::default(),
-            is_stopping: Flag::default(),
-            offer: Mutex::default(),
-            switching: tokio::sync::Mutex::default(),
-            is_stalled: Flag::default(),
-            is_stuck: Flag::default(),
-        });
-        shared.guard.attach(&shared);
-
+        let shared = NodeShared::new(&running, links, options);
         let mut node = Self { running, shared, tasks: JoinSet::new() };
         Box::pin(async move {
             node.running.begin(Some(Arc::<NodeShared>::downgrade(&node.shared))).await;
@@ -112,21 +58,20 @@ impl AnyNode {
 
             if let Err(stopped) = node.until_ready(options).await {
                 node.running.member.shutdown().await;
-                return Err(node.shared.monitor.fault().cloned().unwrap_or(stopped));
+                return Err(node.shared.monitor.fault.get().cloned().unwrap_or(stopped));
             }
 
             // The log has the verdict on a skipped step by now.
-            if let Some(dir) = &node.shared.dir {
+            if let Some(dir) = &node.shared.context.dir {
                 skip_file::remove(dir);
             }
 
             // The confirmation checks every later replay.
-            if node.shared.monitor.standing().confirmed() > 0 {
+            if node.shared.monitor.confirm.standing().confirmed() > 0 {
                 node.running.member.forget_recorded_hash().await;
             }
 
-            // This wakes the tasks that wait for the flag.
-            node.shared.monitor.update_standing(|_| node.shared.has_started.set(true));
+            node.shared.confirmer.finish_start();
             node.spawn(TASKS);
             node.running.begin_backups();
             Ok(node)
@@ -136,7 +81,7 @@ impl AnyNode {
     fn spawn(&mut self, tasks: &[Task]) {
         for &(name, task) in tasks {
             let shared = self.shared.clone();
-            self.tasks.spawn(async move { shared.supervise(name, &|| task(&shared)).await });
+            self.tasks.spawn(async move { shared.context.supervise(name, &|| task(&shared)).await });
         }
     }
 
@@ -148,7 +93,7 @@ impl AnyNode {
         tokio::select! {
             biased;
             stopped = self.running.member.stopped() => Err(stopped),
-            () = self.shared.prepare(&self.running.member.client, options.initial_hash) => Ok(()),
+            () = self.shared.prepare(&self.running.member.client, options) => Ok(()),
         }
     }
 
@@ -162,20 +107,20 @@ impl AnyNode {
         fence: Option<Term>,
         deadline: Instant,
     ) -> Result<Bytes> {
-        let NodeShared { submitter, monitor, .. } = &*self.shared;
+        let NodeShared { submitter, monitor, version, .. } = &*self.shared;
 
         submitter.check_size(&command)?;
-        if self.shared.is_stopping.get() {
+        if self.shared.context.is_stopping.get() {
             return Err(self.refuse_during_shutdown(deadline).await);
         }
-        if monitor.is_full.get() {
+        if monitor.confirm.is_full() {
             return Err(too_much_unconfirmed());
         }
         if command.len() > MAX_BYTES_WITHOUT_SPACE && monitor.is_out_of_space.get() {
             return Err(Error::NoSpace);
         }
 
-        let needs_no_checks = required_version <= monitor.version() && fence.is_none();
+        let needs_no_checks = required_version <= version.get() && fence.is_none();
         let result = if needs_no_checks {
             submitter.submit(command, deadline).await
         } else {
@@ -190,7 +135,7 @@ impl AnyNode {
     /// A shutdown confirms the state, so no command may follow. The caller waits, because it may try again at once.
     fn refuse_during_shutdown(&self, deadline: Instant) -> BoxedFuture<'_, Error> {
         Box::pin(async move {
-            match timeout_at(deadline, self.shared.raft.stopped()).await {
+            match timeout_at(deadline, self.shared.context.raft.stopped()).await {
                 Ok(stopped) => self.explain(Stopped::Runtime(stopped).into()).await,
                 Err(_) => Error::Unavailable(
                     "the command was not applied, because the node is shutting down".into(),
@@ -208,16 +153,16 @@ impl AnyNode {
         deadline: Instant,
     ) -> BoxedFuture<'_, Result<Bytes>> {
         Box::pin(async move {
-            let NodeShared { raft, submitter, monitor, .. } = &*self.shared;
-            if monitor.version() < required {
+            let NodeShared { context, submitter, version, .. } = &*self.shared;
+            if version.get() < required {
                 // This node may not have applied the switch yet.
-                let Ok(read) = timeout_at(deadline, raft.read(|_| ())).await else {
+                let Ok(read) = timeout_at(deadline, context.raft.read(|_| ())).await else {
                     return Err(Error::Unavailable("the cluster's version could not be read in time".into()));
                 };
                 read?;
             }
 
-            let current = monitor.version();
+            let current = version.get();
             if current < required {
                 return Err(Error::NeedsVersion { required, current });
             }
@@ -225,7 +170,7 @@ impl AnyNode {
             match fence {
                 // In the queue, it would wait behind calls with later deadlines.
                 None => submitter.submit_alone(command, deadline).await,
-                Some(term) if self.shared.term_as_leader() != Some(term) => Err(Error::Deposed),
+                Some(term) if self.shared.context.term_as_leader() != Some(term) => Err(Error::Deposed),
                 Some(term) => submitter.submit_fenced(command, term, deadline).await,
             }
         })
@@ -233,19 +178,7 @@ impl AnyNode {
 
     /// Returns the error for the caller of a command that has failed.
     pub(super) fn failed_step(&self, step: Step, deadline: Instant) -> BoxedFuture<'_, Error> {
-        Box::pin(async move {
-            // A follower knows the panic's text only once it has run the step itself.
-            let _behind = timeout_at(deadline, self.shared.raft.read_stale(|_| ())).await;
-            let why = self.shared.monitor.failures.explain(step);
-
-            // A voter under repair may have the fix. If it returns while a step is being failed without it, it needs another
-            // repair, so a caller that repeats the command at once must leave it a pause.
-            let NodeShared { monitor, policy, .. } = &*self.shared;
-            let has_returned = monitor.until(|it| it.count.verdicts.aside().next().is_none().then_some(()));
-            let _still_aside = timeout_at(deadline.min(Instant::now() + policy.tick), has_returned).await;
-
-            Error::Panicked { index: Index(step.index), why }
-        })
+        Box::pin(self.shared.confirmer.failed_step(step, deadline))
     }
 
     /// Waits until a read that has met a doubt may be repeated. The first wait sets the `deadline`.
@@ -253,7 +186,7 @@ impl AnyNode {
         &'a self,
         deadline: &'a mut Option<Instant>,
     ) -> BoxedFuture<'a, Result<()>> {
-        Box::pin(self.shared.outwait_doubt(deadline))
+        Box::pin(self.shared.confirmer.outwait_doubt(deadline))
     }
 
     pub(super) fn release_read(
@@ -261,37 +194,37 @@ impl AnyNode {
         result: Unsettled,
         mut deadline: Option<Instant>,
     ) -> BoxedFuture<'_, Result<()>> {
-        Box::pin(async move { self.shared.release_read(&result, &mut deadline).await })
+        Box::pin(async move { self.shared.confirmer.release_read(&result, &mut deadline).await })
     }
 
     pub(super) fn resume(&self) -> BoxedFuture<'_, Result<()>> {
-        Box::pin(self.explained(self.shared.operations.resume()))
+        Box::pin(self.explained(self.shared.context.operations.resume()))
     }
 
     pub(super) fn reset_backups(&self) -> BoxedFuture<'_, Result<()>> {
-        Box::pin(self.explained(self.shared.operations.reset_backups()))
+        Box::pin(self.explained(self.shared.context.operations.reset_backups()))
     }
 
     pub(super) fn reset_clock(&self) -> BoxedFuture<'_, Result<()>> {
-        Box::pin(self.explained(self.shared.reset_clock()))
+        Box::pin(self.explained(self.shared.ticker.reset_clock()))
     }
 
     pub(super) fn backup(&self, file: PathBuf, source: Source) -> BoxedFuture<'_, Result<()>> {
-        let NodeShared { dir, operations, .. } = &*self.shared;
+        let NodeContext { dir, operations, .. } = &*self.shared.context;
         let is_simulated = dir.is_none();
         let leave_room = |file: &Path, state| operations.space.leave_room(&file.with_file_name("."), state);
         Box::pin(self.explained(backup_file::save(operations.freeze(source), file, is_simulated, leave_room)))
     }
 
     pub(super) fn keep_state(&self, member: NodeId, is_rollback: bool) -> BoxedFuture<'_, Result<()>> {
-        Box::pin(self.explained(self.shared.keep_state(member, is_rollback)))
+        Box::pin(self.explained(self.shared.confirmer.keep_state(member, is_rollback)))
     }
 
     pub(super) fn switch_version(&self) -> BoxedFuture<'_, Result<u32>> {
         Box::pin(async {
             tokio::select! {
                 biased;
-                result = self.explained(self.shared.switch_version()) => result,
+                result = self.explained(self.shared.switcher.switch_version()) => result,
                 stopped = self.stopped() => Err(Error::Unknown(format!("it is unknown whether the version was switched: {stopped}"))),
             }
         })
@@ -306,7 +239,7 @@ impl AnyNode {
 
     pub(super) async fn stopped(&self) -> Stopped {
         let stopped = self.running.member.stopped().await;
-        self.shared.monitor.fault().cloned().unwrap_or(stopped)
+        self.shared.monitor.fault.get().cloned().unwrap_or(stopped)
     }
 
     pub(super) fn shutdown(&self) -> BoxedFuture<'_, ()> {
@@ -319,15 +252,8 @@ impl AnyNode {
 
     async fn prepare_shutdown(&self) {
         let shared = &self.shared;
-        shared.tick_before_shutdown().await;
-
-        shared.settle_before_shutdown().await;
-
-        // The next start may not reproduce this state, and a sole node has nobody to fetch it from.
-        let is_rolling_back = shared.monitor.standing().count.rollback.is_some();
-        if (is_rolling_back || shared.monitor.unreproducible() > 0) && shared.stop_reason().is_none() {
-            shared.leave_the_past().await;
-        }
+        shared.ticker.tick_before_shutdown().await;
+        shared.confirmer.prepare_shutdown().await;
     }
 
     pub(super) async fn explain_read(&self, error: runtime::ReadError) -> Error {
@@ -343,7 +269,7 @@ impl AnyNode {
         match error {
             // A shutdown may outlast the call's deadline. Its reason is recorded before it starts.
             Error::Stopped(Stopped::Runtime(runtime::Stopped { why: StopReason::Shutdown })) => {
-                self.shared.stop_reason().map_or(error, Error::from)
+                self.shared.context.operations.stop_reason().map_or(error, Error::from)
             }
             Error::Stopped(_) => self.stopped().await.into(),
             error => error,

@@ -14,20 +14,15 @@ use quorate_runtime_tokio::{
     self as runtime, AnyMachine, AnyReply, ProposeError,
     sessions::{Client, Failure, Propose, SessionError},
 };
-use tokio::{
-    sync::oneshot,
-    time::{Instant, timeout, timeout_at},
-};
+use tokio::time::{Instant, timeout, timeout_at};
 
-use super::{
-    doubt::UNDECIDED,
-    envelope_writer::{ConfirmedTime, EnvelopeWriter},
-    other_builds::OtherBuilds,
-};
 use crate::{
-    apply::Monitor,
+    confirm::{self, UNDECIDED},
     error::{Error, Result, Stopped},
     replica::{ReplicaReply, UnsettledReply},
+    task::Call,
+    timers::{ConfirmedTime, EnvelopeWriter},
+    upgrade::OtherBuilds,
 };
 
 /// The pause between two attempts on the same leader starts at this value, and grows up to [`MAX_PAUSE`].
@@ -37,28 +32,13 @@ const MAX_PAUSE: Duration = Duration::from_millis(100);
 /// How long one attempt waits for a verdict, before the call can time out.
 const VERDICT_PATIENCE: Duration = Duration::from_millis(100);
 
-/// An encoded command, and the caller that waits for its reply.
-pub(super) struct Call {
-    pub(super) command: Bytes,
-    pub(super) deadline: Instant,
-    /// `None` once the call has been answered.
-    pub(super) caller: Option<oneshot::Sender<Result<Bytes>>>,
-}
-
-impl Call {
-    pub(super) fn answer(&mut self, result: Result<Bytes>) {
-        if let Some(caller) = self.caller.take() {
-            let _cancelled = caller.send(result);
-        }
-    }
-}
-
 pub(super) struct EntrySender {
     raft: runtime::Node<AnyMachine>,
+    confirm: Arc<confirm::Shared>,
     session: Client<Opaque, Proposer>,
     /// How long a call may take, for messages.
     timeout: Duration,
-    pub(super) envelopes: EnvelopeWriter,
+    pub(super) envelopes: Arc<EnvelopeWriter>,
     /// `None` for a hand-written state machine.
     other_builds: Option<OtherBuilds>,
 }
@@ -66,15 +46,16 @@ pub(super) struct EntrySender {
 impl EntrySender {
     pub(super) fn new(
         raft: runtime::Node<AnyMachine>,
+        confirm: Arc<confirm::Shared>,
         timeout: Duration,
-        envelopes: EnvelopeWriter,
+        envelopes: Arc<EnvelopeWriter>,
         other_builds: Option<OtherBuilds>,
     ) -> Self {
-        let proposer = Proposer { raft: raft.clone(), monitor: envelopes.monitor.clone() };
+        let proposer = Proposer { raft: raft.clone(), confirm: confirm.clone() };
 
         // These sessions never expire by time, so they need no clock. Each call has its own deadline.
         let session = Client::new(proposer).clock(|| 0).timeout(Duration::MAX);
-        Self { raft, session, timeout, envelopes, other_builds }
+        Self { raft, confirm, session, timeout, envelopes, other_builds }
     }
 
     /// Proposes the command that `join` makes of `calls`, and answers each call whose deadline passes first.
@@ -116,7 +97,7 @@ impl EntrySender {
                         Ok(Ok(_)) => continue,
                         Err(_) => {
                             // A registration retries by itself, so it returns no reason for its delay.
-                            last_failure = why_held(&self.envelopes.monitor);
+                            last_failure = why_held(&self.confirm);
                             continue;
                         }
                     }
@@ -155,12 +136,11 @@ impl EntrySender {
 
     /// Without a shared build, removes the calls that another member would misread.
     async fn ask_other_builds(&self, calls: &mut Vec<Call>) -> Result<(), String> {
-        let monitor = &self.envelopes.monitor;
-        let Some(others) = self.other_builds.as_ref().filter(|_| monitor.holds_results.get()) else {
+        let Some(others) = self.other_builds.as_ref().filter(|_| self.confirm.holds_results()) else {
             return Ok(());
         };
 
-        let count = monitor.standing().count.clone();
+        let count = self.confirm.standing().count.clone();
         Box::pin(others.check(calls, &count)).await
     }
 
@@ -214,18 +194,18 @@ impl StateMachine for Opaque {
 /// Submits session commands to a [`Replica`](crate::Replica).
 struct Proposer {
     raft: runtime::Node<AnyMachine>,
-    monitor: Arc<Monitor>,
+    confirm: Arc<confirm::Shared>,
 }
 
 impl Proposer {
     /// Keeps attempts out of the log while the replicas would not apply them, or would not reply.
     async fn check_not_held(&self) -> Result<(), ProposeError> {
-        if self.monitor.failures.are_undecided.get() {
-            let decided = timeout(VERDICT_PATIENCE, Box::pin(self.monitor.until_decided())).await;
+        if self.confirm.failures.are_undecided.get() {
+            let decided = timeout(VERDICT_PATIENCE, Box::pin(self.confirm.until_decided())).await;
             decided.map_err(|_| ProposeError::Overloaded { what: UNDECIDED.into() })?;
         }
 
-        if self.monitor.is_held.get() { Err(self.held()) } else { Ok(()) }
+        if self.confirm.is_held() { Err(self.held()) } else { Ok(()) }
     }
 
     /// Returns a reply once it may be shown.
@@ -234,7 +214,7 @@ impl Proposer {
         match reply.downcast() {
             ReplicaReply::Session(reply) => Ok(reply),
             ReplicaReply::Unsettled(UnsettledReply { reply, outcomes }) => {
-                let holds = Box::pin(super::doubt::until_settled(&self.raft, &self.monitor, &outcomes)).await;
+                let holds = Box::pin(confirm::until_settled(&self.raft, &self.confirm, &outcomes)).await;
                 if holds { Ok(reply) } else { Err(withheld()) }
             }
             ReplicaReply::Held => Err(self.held()),
@@ -246,21 +226,21 @@ impl Proposer {
     }
 
     fn held(&self) -> ProposeError {
-        ProposeError::Overloaded { what: why_paused(&self.monitor) }
+        ProposeError::Overloaded { what: why_paused(&self.confirm) }
     }
 }
 
 /// Returns why this node keeps commands out of the log, if it does.
-fn why_held(monitor: &Monitor) -> Option<String> {
-    if monitor.failures.are_undecided.get() {
+fn why_held(confirm: &confirm::Shared) -> Option<String> {
+    if confirm.failures.are_undecided.get() {
         return Some(UNDECIDED.into());
     }
-    monitor.is_held.get().then(|| why_paused(monitor))
+    confirm.is_held().then(|| why_paused(confirm))
 }
 
-fn why_paused(monitor: &Monitor) -> String {
-    if monitor.standing().is_disputed() {
-        super::doubt::dispute().to_string()
+fn why_paused(confirm: &confirm::Shared) -> String {
+    if confirm.standing().is_disputed() {
+        confirm::dispute().to_string()
     } else {
         "the cluster is paused to switch its version or to choose a state".into()
     }

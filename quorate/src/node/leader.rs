@@ -61,11 +61,11 @@ impl<S: Typed> Node<S> {
         let node = self.clone();
         async move {
             loop {
-                let term = node.shared().term_as_leader();
+                let term = node.shared().context.term_as_leader();
                 tokio::select! {
                     biased;
                     stopped = node.stopped() => return stopped,
-                    () = node.shared().until_term_as_leader_is_not(term) => {}
+                    () = node.shared().context.until_term_as_leader_is_not(term) => {}
                     () = node.lead(term, &mut task) => {}
                 }
             }
@@ -81,17 +81,17 @@ impl<S: Typed> Node<S> {
         let Some(term) = term else { return pending().await };
 
         let shared = self.shared();
-        let mut backoff = Backoff::new(shared.policy.tick);
+        let mut backoff = Backoff::new(shared.context.tick);
 
         // A test copy must not repeat the effects of its original.
-        while shared.operations.is_paused() {
-            sleep(shared.policy.tick / 10).await;
+        while shared.context.operations.is_paused() {
+            sleep(shared.context.tick / 10).await;
         }
 
         loop {
             let has_settled = shared.has_settled(term).await;
             if !has_settled {
-                sleep(shared.policy.tick).await;
+                sleep(shared.context.tick).await;
                 continue;
             }
 
@@ -100,7 +100,7 @@ impl<S: Typed> Node<S> {
                 Ok(Ok(())) => break,
                 Ok(Err(error)) => {
                     shared.report_leader_task(&format!("failed: {error}"));
-                    sleep(shared.policy.tick).await;
+                    sleep(shared.context.tick).await;
                 }
                 Err(panic) => {
                     shared.report_leader_task(&panic.to_string());
@@ -117,18 +117,8 @@ impl NodeShared {
     fn report_leader_task(&self, outcome: &str) {
         let advice = "It will start again. If it keeps failing, correct it";
         let problem = Problem::new(ProblemKind::Task, format!("the leader's task {outcome}"), advice);
-        error!(node = %self.raft.id(), "{problem}");
+        error!(node = %self.context.raft.id(), "{problem}");
         self.monitor.problems.note("leads", problem);
-    }
-
-    async fn until_term_as_leader_is_not(&self, term: Option<Term>) {
-        loop {
-            let changed = self.raft.leader_changed();
-            if self.term_as_leader() != term {
-                return;
-            }
-            changed.await;
-        }
     }
 
     /// Returns `true` once all that earlier tasks have proposed is applied, or never will be.

@@ -58,14 +58,14 @@ impl AnyNode {
     }
 
     pub(super) async fn remove_member(&self, id: NodeId) -> Result<()> {
-        self.explained(self.shared.operations.remove_member(id)).await
+        self.explained(self.shared.context.operations.remove_member(id)).await
     }
 
     pub(super) async fn add_learner(&self, address: &str) -> Result<NodeId> {
-        self.explained(self.shared.operations.add_learner(address)).await
+        self.explained(self.shared.context.operations.add_learner(address)).await
     }
 
     pub(super) async fn promote(&self, id: NodeId) -> Result<()> {
-        self.explained(self.shared.operations.promote(id)).await
+        self.explained(self.shared.context.operations.promote(id)).await
     }
 }

@@ -2,55 +2,36 @@
 //!
 //! Only that handle knows the application's types. The rest works on bytes, and is compiled once.
 //!
+//! A command is encoded by the handle, checked in `any`, joined to a batch in `submit`, and proposed by `entry_sender`,
+//! which repeats it through the node's session until its outcome is known. Everything else that a node does belongs to a
+//! feature, such as [`confirm`](crate::confirm), [`upgrade`](crate::upgrade) or [`timers`](crate::timers). `shared`
+//! puts those together, `startup` calls them in order, and `tasks` lists what then runs in the background.
+//!
 //! | Module | Job |
 //! | --- | --- |
-//! | `any`, `membership` | Start a node's tasks, and carry out the handle's calls |
-//! | `shared` | What the handles and the tasks share |
-//! | `submit`, `entry_sender`, `envelope_writer` | Batch commands, and get each entry into the log exactly once |
-//! | `startup`, `versions` | Prepare to serve; propose the initial state and the switch to a new version |
-//! | `confirmation`, `leading`, `guard` | Confirm the state in the log, and let only a confirmed one be stored |
-//! | `doubt`, `other_builds` | Hold back what is not settled; refuse a command that a member would misread |
-//! | `large_state` | Lets followers take turns at snapshots, and the leader store one of theirs |
-//! | `repair`, `holds` | Rebuild or replace a state that is not the confirmed one; choose one in a dispute |
-//! | `tasks`, `stalls` | List the supervised tasks; notice a state machine that is stuck |
-//! | `upkeep` | Checks the release against the tables, and scrubs them |
+//! | `once`, `waiting`, `leader`, `deliver`, `membership`, `process` | Further calls of the handle |
+//! | `stalls`, `upkeep` | Notice a state machine that is stuck; scrub the tables |
 //! | `trial` | Finds out whether a command frees space, while a disk is full |
-//! | `ticks`, `skew` | Drive the replicated clock; report and correct its error |
-//! | `once`, `waiting` | Propose with an idempotency key; wait for a condition |
-//! | `leader`, `delivery` | Run a task on the leader; deliver an outbox from there |
-//! | `status`, `admin`, `backup` | What an application adds to its member's health, administration and backups |
-//! | `process`, `gauges` | Wait for signals; set the metrics of an application |
+//! | `status`, `admin`, `backup`, `gauges` | What an application adds to its member's health, administration, backups and metrics |
 
 mod admin;
 mod any;
 pub(crate) mod backup;
-mod confirmation;
-mod delivery;
-mod doubt;
+mod deliver;
 mod entry_sender;
-mod envelope_writer;
 mod gauges;
-mod guard;
-mod holds;
-mod large_state;
 mod leader;
-mod leading;
 mod membership;
 mod once;
-mod other_builds;
 mod process;
-mod repair;
 mod shared;
-mod skew;
 mod stalls;
 mod startup;
 mod status;
 mod submit;
 mod tasks;
-mod ticks;
 mod trial;
 mod upkeep;
-mod versions;
 mod waiting;
 
 use std::{fmt, path::PathBuf, sync::Arc};
@@ -74,12 +55,9 @@ use crate::{
 use crate::{env::Health, error::Error};
 use shared::NodeShared;
 
-pub(crate) use any::{AnyNode, Options};
-pub use delivery::Delivery;
-pub(crate) use guard::Guard;
+pub(crate) use any::AnyNode;
 pub use membership::MemberInfo;
-pub(crate) use once::KeyLimits;
-pub(crate) use shared::CheckPolicy;
+pub(crate) use shared::{Options, ReplicaLinks};
 pub(crate) use submit::{Limits, entry_overhead};
 
 /// A running member of a cluster. Every call works on every node, leader or not.
@@ -113,7 +91,7 @@ struct Inner<S: Replicate> {
 impl<S: Replicate> Node<S> {
     /// `any` must run a replica of `S`.
     pub(crate) fn new(any: AnyNode, events: Topic<S::Event>) -> Self {
-        let raft = any.shared.raft.clone().retype();
+        let raft = any.shared.context.raft.clone().retype();
         Self { inner: Arc::new(Inner { raft, any, events }), fence: None }
     }
 
@@ -176,7 +154,7 @@ impl<S: Replicate> Node<S> {
     /// Refuses a command that would not make the state smaller.
     fn admit_on_full_disk(&self, command: &S::Command, deadline: Instant) -> BoxedFuture<'_, Result<()>> {
         let shared = self.shared();
-        let is_runnable = S::PrivateAdapter::required_version(command) <= shared.monitor.version();
+        let is_runnable = S::PrivateAdapter::required_version(command) <= shared.version.get();
         let encoded = S::PrivateAdapter::encode_for_trial(command).filter(|_| is_runnable);
         shared.admit_on_full_disk(S::PrivateAdapter::variant_of(command), encoded, deadline)
     }
@@ -191,8 +169,9 @@ impl<S: Replicate> Node<S> {
         let required_version = S::PrivateAdapter::required_version(&command);
 
         // A command of a later version has an error of its own.
-        if shared.monitor.has_unknown_commands.get() && required_version <= shared.monitor.version() {
+        if shared.version.has_unknown_commands() && required_version <= shared.version.get() {
             shared
+                .switcher
                 .refuse_unknown_to_rollback(&S::PrivateAdapter::variant_of(&command).unwrap_or_default())?;
         }
 
@@ -269,7 +248,7 @@ impl<S: Replicate> Node<S> {
     /// Returns the [version](crate::App#upgrades) of this node's state. It never decreases.
     #[must_use]
     pub fn version(&self) -> u32 {
-        self.shared().monitor.version()
+        self.shared().version.get()
     }
 
     /// Returns the leader, if this node is running and knows one.
@@ -282,7 +261,7 @@ impl<S: Replicate> Node<S> {
     /// state is neither wrong nor [disputed](crate::App#determinism). For a check that also works during the
     /// start, see [`Health`].
     pub async fn is_ready(&self) -> bool {
-        self.shared().operations.clone().is_ready().await
+        self.shared().context.operations.clone().is_ready().await
     }
 
     /// Returns this node's role, leader, lag, version and divergence. Needs no quorum, and answers even if `apply`
@@ -302,7 +281,7 @@ impl<S: Replicate> Node<S> {
     /// # }
     /// ```
     pub async fn status(&self) -> Status {
-        self.shared().operations.clone().status().await
+        self.shared().context.operations.clone().status().await
     }
 
     /// Sets the service's [time](crate::service::Context::now) to that of the nodes' clocks, **even if it then goes
@@ -535,7 +514,7 @@ impl<S: Replicate> Node<S> {
         replica: &Replica<S::Machine>,
         read: impl FnOnce(&S::State) -> R + Send + 'static,
     ) -> Reading<R> {
-        if replica.is_withdrawn() {
+        if replica.checker.is_withdrawn() {
             Reading::Withdrawn
         } else {
             S::PrivateAdapter::begin_read(replica.machine(), read)
@@ -553,10 +532,10 @@ impl<S: Replicate> Node<S> {
         loop {
             // After a failed step, the state may be half changed. The input is then returned for the next attempt.
             let attempt = move |replica: &Replica<_>| {
-                if replica.is_in_doubt() {
+                if replica.checker.is_in_doubt() {
                     Err(input)
                 } else {
-                    Ok((begin(replica, input), replica.unsettled()))
+                    Ok((begin(replica, input), replica.checker.unsettled()))
                 }
             };
             input = match self.raft().read_with(consistency, attempt).await {

@@ -30,7 +30,7 @@ impl AnyNode {
             _ = terminate.recv() => "SIGTERM",
             _ = interrupt.recv() => "SIGINT",
         };
-        info!(node = %self.shared.raft.id(), "shutting down after {name}");
+        info!(node = %self.shared.context.raft.id(), "shutting down after {name}");
         Ok(())
     }
 }

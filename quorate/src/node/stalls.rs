@@ -7,7 +7,7 @@ use tracing::{error, info};
 
 use super::shared::NodeShared;
 use crate::{
-    env::skip_file,
+    env::{Flag, skip_file},
     problem::{Problem, ProblemKind},
 };
 
@@ -18,11 +18,25 @@ const STALL_TICKS: u32 = 3;
 /// begin it again.
 const STUCK_AFTER: Duration = Duration::from_secs(600);
 
+#[derive(Default)]
+pub(super) struct Stalls {
+    /// The state machine has finished nothing for a while.
+    is_stalled: Flag,
+    /// That has lasted so long that a restart is the better choice.
+    is_stuck: Flag,
+}
+
+impl Stalls {
+    pub(super) fn is_stuck(&self) -> bool {
+        self.is_stuck.get()
+    }
+}
+
 impl NodeShared {
     /// Reports each stall. Never returns.
     pub(super) async fn watch_stalls(&self) {
         loop {
-            sleep(self.policy.tick).await;
+            sleep(self.context.tick).await;
 
             let mut probe = pin!(self.probe());
             let restored = self.monitor.restored_bytes.load(Relaxed);
@@ -36,24 +50,24 @@ impl NodeShared {
                 continue;
             }
 
-            let began = Instant::now() - self.policy.tick * STALL_TICKS;
-            error!(node = %self.raft.id(), "{}", self.stall_problem(began));
-            self.is_stalled.set(true);
+            let began = Instant::now() - self.context.tick * STALL_TICKS;
+            error!(node = %self.context.raft.id(), "{}", self.stall_problem(began));
+            self.stalls.is_stalled.set(true);
             tokio::select! {
                 biased;
                 () = probe => {}
                 () = self.report_stall(began) => {}
             }
 
-            self.is_stalled.set(false);
-            self.is_stuck.set(false);
+            self.stalls.is_stalled.set(false);
+            self.stalls.is_stuck.set(false);
             self.monitor.problems.clear("stall", ProblemKind::Stalled);
 
             // The step has been applied after all, so no later start may skip it.
-            if let Some(dir) = &self.dir {
+            if let Some(dir) = &self.context.dir {
                 skip_file::remove(dir);
             }
-            info!(node = %self.raft.id(), "the state machine has resumed after {:.1?}", began.elapsed());
+            info!(node = %self.context.raft.id(), "the state machine has resumed after {:.1?}", began.elapsed());
         }
     }
 
@@ -61,21 +75,21 @@ impl NodeShared {
     async fn report_stall(&self, began: Instant) {
         loop {
             // The operator may skip only a step that the node has named itself (decision 67).
-            if let Some(place) = self.monitor.failures.running() {
-                self.monitor.failures.suspect(place);
+            if let Some(place) = self.monitor.confirm.failures.running() {
+                self.monitor.confirm.failures.suspect(place);
             }
 
             self.monitor.problems.set("stall", self.stall_problem(began));
-            self.is_stuck.set(began.elapsed() >= STUCK_AFTER);
-            sleep(self.policy.tick).await;
+            self.stalls.is_stuck.set(began.elapsed() >= STUCK_AFTER);
+            sleep(self.context.tick).await;
         }
     }
 
     /// Runs `work`, which needs the state machine, unless that stalls.
     pub(super) async fn unless_stalled(&self, work: impl Future<Output = ()>) {
         let until_stalled = async {
-            while !self.is_stalled.get() && !self.stalls_before(&mut pin!(self.probe())).await {
-                sleep(self.policy.tick).await;
+            while !self.stalls.is_stalled.get() && !self.stalls_before(&mut pin!(self.probe())).await {
+                sleep(self.context.tick).await;
             }
         };
 
@@ -88,17 +102,18 @@ impl NodeShared {
 
     /// Returns once the state machine has done everything that was waiting for it.
     async fn probe(&self) {
-        while self.read_regardless(|_| ()).await.is_none() {
-            sleep(self.policy.tick).await;
+        while self.replica.read_regardless(|_| ()).await.is_none() {
+            sleep(self.context.tick).await;
         }
     }
 
     /// Returns whether the state machine stalls before `probe` returns. Working through a backlog is not a stall.
     async fn stalls_before(&self, probe: &mut (impl Future<Output = ()> + Unpin)) -> bool {
-        let position = || (self.raft.progress().borrow().applied, self.monitor.failures.running());
+        let position =
+            || (self.context.raft.progress().borrow().applied, self.monitor.confirm.failures.running());
         loop {
             let before = position();
-            if timeout(self.policy.tick * STALL_TICKS, &mut *probe).await.is_ok() {
+            if timeout(self.context.tick * STALL_TICKS, &mut *probe).await.is_ok() {
                 return false;
             }
 
@@ -110,7 +125,7 @@ impl NodeShared {
 
     fn stall_problem(&self, began: Instant) -> Problem {
         let seconds = began.elapsed().as_secs();
-        match self.monitor.failures.running() {
+        match self.monitor.confirm.failures.running() {
             Some(place) => Problem::new(
                 ProblemKind::Stalled,
                 format!("the step at index {place} has been running for {seconds} s"),

@@ -5,28 +5,23 @@ use std::pin::pin;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use super::shared::{NodeShared, POLL};
-use crate::{error::Stopped, formation::REMINDER, members::control::Client};
+use super::shared::{NodeShared, Options};
+use crate::{formation::REMINDER, members::control::Client, task::POLL};
 
 impl NodeShared {
     /// Returns once the node, which has caught up, may serve. Never returns if the node stops first.
-    pub(super) async fn prepare(&self, members: &Client, initial_hash: Option<u64>) {
-        let mut prepared = pin!(self.prepare_silently(members, initial_hash));
+    pub(super) async fn prepare(&self, members: &Client, options: &Options) {
+        let mut prepared = pin!(self.prepare_silently(members, options));
         while timeout(REMINDER, &mut prepared).await.is_err() {
-            warn!(node = %self.raft.id(), "this node is waiting to agree with a quorum on its version and state");
+            warn!(node = %self.context.raft.id(), "this node is waiting to agree with a quorum on its version and state");
         }
     }
 
-    async fn prepare_silently(&self, members: &Client, initial_hash: Option<u64>) {
-        // A snapshot may have skipped the entry of the recorded hash.
-        self.monitor.set_replaying(false);
+    async fn prepare_silently(&self, members: &Client, options: &Options) {
+        self.confirmer.finish_replay().await;
+        self.switcher.check_timers().await;
 
-        self.until_caught_up().await;
-        self.monitor.until_decided().await;
-        self.monitor.until(|_| (!self.monitor.is_withdrawn.get()).then_some(())).await;
-        self.check_timers().await;
-
-        while !has_published(members, self.release).await {
+        while !has_published(members, options.release.version).await {
             sleep(POLL).await;
         }
 
@@ -35,34 +30,14 @@ impl NodeShared {
             self.submitter.envelopes().clock.refresh().await;
         }
 
-        self.check_declared_tables().await;
-        self.finish_forming().await;
+        self.switcher.check_declared_tables().await;
+        self.switcher.finish_forming().await;
+        self.switcher.check_initial_state(options.initial_hash).await;
 
-        let recorded = self.inspect(|replica| replica.initial_hash()).await.unwrap_or_default();
-        let differs = initial_hash.zip(recorded).is_some_and(|(ours, recorded)| ours != recorded);
-        if differs {
-            warn!(
-                node = %self.raft.id(),
-                "this node's initial state is ignored, because the cluster was formed with another one; use a \
-                 command or `migrate` to change the state"
-            );
-        }
-
-        self.keep_replayed_state().await;
-        self.confirm_at_start().await;
-        self.check_recent_steps().await;
-        self.offer_and_switch().await;
-    }
-
-    /// Stops the node now if a pending timer would stop it later, when a rollback may no longer be possible.
-    async fn check_timers(&self) {
-        loop {
-            match self.read_slowly(|replica| replica.check_timers()).await {
-                Some(Ok(())) => return,
-                Some(Err(why)) => return self.stop_and_wait(Stopped::Incompatible { why }).await,
-                None => sleep(POLL).await,
-            }
-        }
+        self.confirmer.keep_replayed_state().await;
+        self.confirmer.confirm_at_start().await;
+        self.switcher.check_recent_steps().await;
+        self.switcher.offer_and_switch().await;
     }
 }
 

@@ -16,20 +16,20 @@ use tokio::{
     time::Instant,
 };
 
-use super::{
-    entry_sender::{Call, EntrySender},
-    envelope_writer::{ConfirmedTime, EnvelopeWriter},
-    once::KeyLimits,
-    other_builds::OtherBuilds,
-};
+use super::entry_sender::EntrySender;
 use crate::{
+    apply::Monitor,
     codec::{
         batch,
         envelope::{self, DEPOSED},
     },
     env::BoxedFuture,
     error::{Error, Result},
+    once::KeyLimits,
     problem::Supervisor,
+    task::{Call, Submit},
+    timers::{ConfirmedTime, EnvelopeWriter},
+    upgrade::OtherBuilds,
 };
 
 /// How many batches may be in flight.
@@ -74,13 +74,20 @@ pub(super) struct Submitter {
 impl Submitter {
     pub(super) fn new(
         raft: runtime::Node<AnyMachine>,
+        monitor: &Monitor,
         other_builds: Option<OtherBuilds>,
         limits: Limits,
-        envelopes: EnvelopeWriter,
+        envelopes: Arc<EnvelopeWriter>,
     ) -> Self {
         // A hand-written state machine has neither builds nor batches.
         let takes_batches = other_builds.is_some();
-        let sender = Arc::new(EntrySender::new(raft, limits.timeout, envelopes, other_builds));
+        let sender = Arc::new(EntrySender::new(
+            raft,
+            monitor.confirm.clone(),
+            limits.timeout,
+            envelopes,
+            other_builds,
+        ));
 
         // A batch with a key has an envelope, even if others do without.
         let batch_bytes = limits.entry_bytes.saturating_sub(envelope::BYTES);
@@ -94,7 +101,7 @@ impl Submitter {
         let (queue, waiting) = mpsc::channel(2 * MAX_COMMANDS);
         let waiting = Arc::new(Mutex::new(waiting));
         for _ in 0..LANES {
-            let mut supervisor = Supervisor::new(&sender.envelopes.monitor.problems, "proposes commands");
+            let mut supervisor = Supervisor::new(&monitor.problems, "proposes commands");
             let sender = sender.clone();
             let waiting = waiting.clone();
             lanes.spawn(async move {
@@ -134,12 +141,7 @@ impl Submitter {
         replied.await.unwrap_or_else(|_| Err(abandoned()))
     }
 
-    /// Submits a command as an entry of its own. Boxed, so that the future of a batched command stays small.
-    pub(super) fn submit_alone(&self, command: Bytes, deadline: Instant) -> BoxedFuture<'_, Result<Bytes>> {
-        Box::pin(self.submit_entry(command, deadline, EnvelopeWriter::seal))
-    }
-
-    /// Like [`Submitter::submit_alone`], for a command that may only be applied in an entry of `term`.
+    /// Like [`Submit::submit_alone`], for a command that may only be applied in an entry of `term`.
     pub(super) async fn submit_fenced(&self, command: Bytes, term: Term, deadline: Instant) -> Result<Bytes> {
         let reply = self
             .submit_entry(command, deadline, |envelopes, command, time| {
@@ -147,14 +149,6 @@ impl Submitter {
             })
             .await?;
         if reply == DEPOSED { Err(Error::Deposed) } else { Ok(reply) }
-    }
-
-    /// Submits an entry that only advances the clock.
-    pub(super) async fn submit_tick(&self, deadline: Instant) -> Result<Bytes> {
-        self.submit_entry(Bytes::new(), deadline, |envelopes, nothing, time| {
-            envelopes.enclose(&nothing, Term(0), time)
-        })
-        .await
     }
 
     async fn submit_entry(
@@ -174,6 +168,26 @@ impl Submitter {
         // The call's deadline has passed, so its error is in the channel.
         drop(calls);
         replied.await.unwrap_or_else(|_| Err(abandoned()))
+    }
+}
+
+impl Submit for Submitter {
+    fn submit_alone(&self, command: Bytes, deadline: Instant) -> BoxedFuture<'_, Result<Bytes>> {
+        Box::pin(self.submit_entry(command, deadline, EnvelopeWriter::seal))
+    }
+
+    fn submit_tick(&self, deadline: Instant) -> BoxedFuture<'_, Result<Bytes>> {
+        Box::pin(self.submit_entry(Bytes::new(), deadline, |envelopes, nothing, time| {
+            envelopes.enclose(&nothing, Term(0), time)
+        }))
+    }
+
+    fn timeout(&self) -> Duration {
+        self.limits.timeout
+    }
+
+    fn entry_bytes(&self) -> usize {
+        self.limits.entry_bytes
     }
 }
 

@@ -1,7 +1,7 @@
 //! The list of a node's background tasks. Each starts again if it panics, and ends when the node stops.
 
 use super::shared::NodeShared;
-use crate::{env::BoxedFuture, problem::Supervisor};
+use crate::env::BoxedFuture;
 
 /// One of a node's own tasks, with the name that a status gives it.
 pub(super) type Task = (&'static str, fn(&NodeShared) -> BoxedFuture<'_, ()>);
@@ -10,59 +10,43 @@ pub(super) type Task = (&'static str, fn(&NodeShared) -> BoxedFuture<'_, ()>);
 pub(super) const EARLY_TASKS: &[Task] = &[
     ("stops it after a fault", |node| {
         Box::pin(async {
-            node.monitor.must_stop.notified().await;
-            node.raft.shutdown().await;
+            node.context.fault.until_urgent().await;
+            node.context.raft.shutdown().await;
         })
     }),
     ("watches the state machine", |node| Box::pin(node.watch_stalls())),
-    ("catches up", |node| Box::pin(node.catch_up())),
-    ("repairs the state", |node| Box::pin(node.repair_forever())),
-    ("watches doubts", |node| Box::pin(node.watch_doubts())),
-    ("reports to the cluster", |node| once_caught_up(node, node.report_forever())),
-    ("compares and settles", |node| once_caught_up(node, node.lead_forever())),
-    ("tends holds", |node| once_caught_up(node, node.tend_holds())),
+    ("catches up", |node| Box::pin(node.confirmer.catch_up())),
+    ("repairs the state", |node| Box::pin(node.confirmer.repair_forever())),
+    ("watches doubts", |node| Box::pin(node.confirmer.watch_doubts())),
+    ("reports to the cluster", |node| {
+        once_caught_up(
+            node,
+            node.confirmer.report_forever(|standing| node.switcher.due_announcement(standing)),
+        )
+    }),
+    ("compares and settles", |node| once_caught_up(node, node.confirmer.lead_forever())),
+    ("tends holds", |node| once_caught_up(node, node.confirmer.tend_holds())),
     // A simulated node has no directory, and no metrics.
-    ("sets gauges", |node| run_if(node.dir.is_some(), node.publish_gauges())),
+    ("sets gauges", |node| run_if(node.context.dir.is_some(), node.publish_gauges())),
 ];
 
 /// These run from the end of the start.
 pub(super) const TASKS: &[Task] = &[
-    ("switches versions", |node| Box::pin(node.follow_versions())),
-    ("fires timers", |node| Box::pin(node.drive_timers())),
+    ("switches versions", |node| Box::pin(node.switcher.follow_versions())),
+    ("fires timers", |node| Box::pin(node.ticker.drive_timers())),
     ("confirms the time", |node| {
         let envelopes = node.submitter.envelopes();
-        run_if(envelopes.uses_context, envelopes.keep_surveying(node.policy.tick))
+        run_if(envelopes.uses_context, envelopes.keep_surveying(node.context.tick))
     }),
     ("scrubs the tables", |node| Box::pin(node.keep_up_tables())),
 ];
-
-impl NodeShared {
-    /// Runs `task` until it returns or the node stops.
-    pub(super) async fn supervise<'a>(
-        &self,
-        name: &'static str,
-        task: &(dyn Fn() -> BoxedFuture<'a, ()> + Sync),
-    ) {
-        let mut supervisor = Supervisor::new(&self.monitor.problems, name);
-        let run_until_done = async {
-            // `None` means that the task has panicked.
-            while supervisor.run(task()).await.is_none() {}
-        };
-
-        tokio::select! {
-            biased;
-            _ = self.raft.stopped() => {}
-            () = run_until_done => {}
-        }
-    }
-}
 
 fn once_caught_up<'a>(
     node: &'a NodeShared,
     task: impl Future<Output = ()> + Send + 'a,
 ) -> BoxedFuture<'a, ()> {
     Box::pin(async {
-        node.until_caught_up().await;
+        node.confirmer.until_caught_up().await;
         task.await;
     })
 }

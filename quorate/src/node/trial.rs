@@ -56,10 +56,10 @@ impl NodeShared {
         }
 
         // A stale state may lack what the command deletes.
-        self.raft.read(|_| ()).await?;
+        self.context.raft.read(|_| ()).await?;
 
         let began = Instant::now();
-        let trial = self.read_slowly(|replica| replica.begin_trial(command)).await.flatten();
+        let trial = self.replica.read_slowly(|replica| replica.begin_trial(command)).await.flatten();
         let trial = trial.ok_or(Error::NoSpace)?;
 
         // The job holds the lock, because it goes on if its caller is cancelled.
@@ -74,7 +74,7 @@ impl NodeShared {
         };
 
         // A thread would make a simulation irreproducible.
-        let is_simulated = self.dir.is_none();
+        let is_simulated = self.context.dir.is_none();
         if is_simulated { job() } else { blocking(job).await }
     }
 }

@@ -61,7 +61,7 @@ impl<S: Replicate> Node<S> {
                 Ok(None) => has_run = true,
                 // Only the first run needs a quorum. A later one may meet a step that awaits its verdict.
                 Err(Error::Unavailable(_)) if has_run => {
-                    sleep(self.shared().policy.tick).await;
+                    sleep(self.shared().context.tick).await;
                     continue;
                 }
                 Err(error) => return Err(error),

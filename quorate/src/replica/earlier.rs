@@ -3,11 +3,12 @@
 use prost::Message as _;
 use quorate_core::{LogId, StateMachine};
 
-use super::{Control, Migrate, Replica, SetHold, control::Recorded};
+use super::{Replica, control::AnyControl};
 use crate::{
-    confirm::{Report, Vote},
+    confirm::{Control, Report, SetHold, Subject as _, Vote},
     legacy,
     members::RaftMembers,
+    upgrade::{self, Migrate},
 };
 
 #[derive(prost::Message)]
@@ -54,22 +55,26 @@ struct Replies {
 
 impl<M: StateMachine> Replica<M> {
     /// Returns the present entry with the same meaning, or else applies the entry.
-    pub(super) fn apply_earlier_control(&mut self, entry: LogId, message: &[u8]) -> Option<Control> {
+    pub(super) fn apply_earlier_control(&mut self, entry: LogId, message: &[u8]) -> Option<AnyControl> {
+        let migrate = |migrate| Some(AnyControl::Upgrade(upgrade::Control::Migrate(migrate)));
+        let confirmation = |control| Some(AnyControl::Confirm(control));
+
         let index = entry.index;
         let Some(control) = Frame::decode(message).ok().and_then(|frame| frame.control) else {
-            self.error = Some(format!("entry {index} needs a newer release of quorate; upgrade this node"));
+            self.state.error =
+                Some(format!("entry {index} needs a newer release of quorate; upgrade this node"));
             return None;
         };
 
         match control {
-            Earlier::Migrate(version) => Some(Control::Migrate(Migrate { version, hold: 0 })),
+            Earlier::Migrate(version) => migrate(Migrate { version, hold: 0 }),
             Earlier::EndHold(Pair(hold, version)) => {
-                Some(Control::Migrate(Migrate { version: version.try_into().ok()?, hold }))
+                migrate(Migrate { version: version.try_into().ok()?, hold })
             }
-            Earlier::Hold(node) => Some(Control::Hold(SetHold { node, ..SetHold::default() })),
+            Earlier::Hold(node) => confirmation(Control::Hold(SetHold { node, ..SetHold::default() })),
             Earlier::Keep(Pair(node, is_by_operator)) => {
                 let may_have_departed = is_by_operator != 0;
-                Some(Control::Hold(SetHold {
+                confirmation(Control::Hold(SetHold {
                     node,
                     keeps_state: true,
                     may_have_departed,
@@ -77,31 +82,31 @@ impl<M: StateMachine> Replica<M> {
                 }))
             }
             Earlier::Matched(Pair(node, matched)) => {
-                Some(Control::Report(Report { node, matched, ..Report::default() }))
+                confirmation(Control::Report(Report { node, matched, ..Report::default() }))
             }
             Earlier::Vote(Vote { node, failures, is_aside }) => {
-                Some(Control::Report(Report { node, failures, is_aside, ..Report::default() }))
+                confirmation(Control::Report(Report { node, failures, is_aside, ..Report::default() }))
             }
             Earlier::BeginConfirming(members) => {
-                let is_current = members.index == self.members.index;
-                if self.is_legacy()
+                let is_current = members.index == self.state.members.index;
+                if self.checker.is_legacy(&self.state)
                     && is_current
-                    && !self.is_forming()
-                    && !legacy::ignores_gate(&self.members)
+                    && !self.state.is_forming()
+                    && !legacy::ignores_gate(&self.state.members)
                 {
-                    self.recorded.get_or_insert(Recorded::FIRST);
+                    self.state.versions.skip_initial_state();
                     self.begin_confirming(index, &members);
                 }
                 None
             }
             Earlier::Replies(Replies { build, term }) => {
                 if term == entry.term.0 {
-                    self.count.verdicts.share(Some(build), index.0);
+                    self.checker.count.verdicts.share(Some(build), index.0);
                 }
                 None
             }
             Earlier::Space(report) => {
-                report.apply(&mut self.count.full_disks);
+                report.apply(&mut self.checker.count.full_disks);
                 None
             }
         }

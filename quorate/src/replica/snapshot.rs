@@ -1,20 +1,20 @@
 //! The snapshot of a [`Replica`]: [`SNAPSHOT_MAGIC`], [`VERSION`], the member list and an [`Established`] as
 //! [messages](message), and the snapshot of the sessions.
 
-use std::sync::{Arc, Weak, atomic::Ordering::Relaxed};
+use std::sync::{Arc, Weak};
 
 use quorate_core::{Frozen, Sink, SnapshotInfo, Source, StateError, StateMachine};
 use tracing::error;
 
-use super::{Replica, control::Recorded, switching::Releases};
+use super::Replica;
 use crate::{
     apply::Monitor,
     codec::{markers::SNAPSHOT_MAGIC, message},
     confirm::{Count, Failure},
-    error::Stopped,
     legacy,
     members::MemberList,
     problem::{Problem, ProblemKind, catch},
+    upgrade::{Recorded, Releases},
 };
 
 const NOT_WRITTEN: &str = "written, so there is no snapshot or backup";
@@ -34,7 +34,7 @@ struct Established {
     count: Count,
     #[prost(message, required, tag = "2")]
     releases: Releases,
-    /// See [`Replica::must_await_verdict`].
+    /// See [`Checker::stored`](crate::confirm::Checker::stored).
     #[prost(message, repeated, tag = "3")]
     undecided: Vec<Failure>,
     #[prost(message, optional, tag = "4")]
@@ -43,27 +43,20 @@ struct Established {
 
 impl<M: StateMachine> Replica<M> {
     pub(super) fn head(&self) -> Head {
-        let established = Established {
-            count: self.stored_count(),
-            releases: self.releases.clone(),
-            undecided: self.undecided.clone(),
-            recorded: self.recorded,
-        };
-        Head { members: self.members.clone(), established }
+        let (count, undecided) = self.checker.stored();
+        let (recorded, releases) = self.state.versions.stored();
+        Head {
+            members: self.state.members.clone(),
+            established: Established { count, releases, undecided, recorded },
+        }
     }
 
     pub(super) fn freeze_all(&self) -> Option<Box<dyn Frozen>> {
-        if self.has_given_up {
-            let why =
-                if self.broken_at.is_some() { self.postpone() } else { "the state is about to be replaced" };
+        if let Some(why) = self.checker.obstacle_to_copying() {
             return Some(Box::new(Postponed(why)));
         }
 
-        if self.must_await_verdict() {
-            return Some(Box::new(Postponed(self.postpone())));
-        }
-
-        let sessions = match catch(|| self.sessions.freeze()) {
+        let sessions = match catch(|| self.state.sessions.freeze()) {
             Ok(sessions) => sessions?,
             Err(panic) => {
                 let why = format!("copying it {panic}");
@@ -72,25 +65,19 @@ impl<M: StateMachine> Replica<M> {
             }
         };
 
-        if self.is_unverified() {
+        if self.checker.is_unverified(&self.state) {
             return Some(Box::new(Postponed("the replay of the log has not been verified yet")));
         }
-        if !self.pieces.is_empty() {
+        if self.state.versions.has_pieces() {
             return Some(Box::new(Postponed("the initial state is still being replicated")));
         }
 
         Some(Box::new(FrozenReplica { head: self.head(), sessions, monitor: Arc::downgrade(&self.monitor) }))
     }
 
-    /// Tells a backup to try again after the verdict. Returns the reason.
-    fn postpone(&self) -> &'static str {
-        self.monitor.postponed_copies.fetch_add(1, Relaxed);
-        "a step has failed, and awaits its verdict"
-    }
-
     /// Captures the replica before its first entry, or in a replay.
     pub(crate) fn freeze_unchecked(&self) -> Option<Box<dyn Frozen>> {
-        let sessions = catch(|| self.sessions.freeze()).ok()??;
+        let sessions = catch(|| self.state.sessions.freeze()).ok()??;
 
         // A replay's backup begins a new cluster, in which no verdict follows.
         let mut head = self.head();
@@ -101,12 +88,11 @@ impl<M: StateMachine> Replica<M> {
     /// Returns whether the application's state was restored too.
     pub(super) fn restore_all(&mut self, state: &mut dyn Source) -> Result<bool, StateError> {
         self.read_head(state)?;
-        let is_overruled =
-            self.monitor.standing().departure.is_some_and(|departure| departure.cause.is_outcome());
+        let is_overruled = self.checker.is_overruled();
 
-        match self.sessions.restore(state) {
+        match self.state.sessions.restore(state) {
             // Most members may be in this position, and the one that has overruled them needs their votes.
-            Err(error) if is_overruled && !self.adapter.kind().is_on_disk() => {
+            Err(error) if is_overruled && !self.state.adapter.kind().is_on_disk() => {
                 let what = format!(
                     "this release cannot read the state of the member that has overruled it: {error}"
                 );
@@ -126,23 +112,13 @@ impl<M: StateMachine> Replica<M> {
     /// Restores the [`Head`], and checks that this release can continue from it.
     pub(super) fn read_head(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
         let Head { members, established } = Head::read(state)?;
-        self.members = members;
-        self.count = established.count;
-        self.releases = established.releases;
-        self.undecided = established.undecided;
-        self.recorded = established.recorded;
-        self.pieces = Vec::new();
+        self.state.members = members;
+        self.checker.set_stored(established.count, established.undecided);
+        self.state.versions.set_stored(established.recorded, established.releases);
 
-        self.check_protocol()?;
-        self.check_application()?;
-
-        let cluster = self.version();
-        let release = self.adapter.version();
-        if cluster > release {
-            return Err(Stopped::Outdated { cluster, release }.into());
-        }
-
-        self.monitor.set_changed_at(self.count.changed);
+        self.state.check_protocol()?;
+        self.state.versions.check_release()?;
+        self.checker.follow_stored();
         Ok(())
     }
 }

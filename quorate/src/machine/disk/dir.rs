@@ -243,21 +243,20 @@ impl EngineDir {
 
         let reason = Stopped::Engine { dir, why: error.to_string(), is_damaged };
         error!("{reason}");
-        self.monitor.fail(reason.clone());
-        self.monitor.must_stop.notify_one();
+        self.monitor.fault.set_urgently(reason.clone());
         reason.into()
     }
 
     /// Reports the damage and withdraws the state, unless that has already been done.
     fn begin_repair(&self, dir: &str, error: &StateError) {
-        if self.monitor.is_damaged.get() {
+        if self.monitor.confirm.is_damaged() {
             return;
         }
 
         error!("the state in {dir} is damaged: {error}. It is being replaced by a peer's; check the disk");
         let what = format!("the state in {dir} was found damaged: {error}");
         self.monitor.problems.note("repair", Problem::new(ProblemKind::Diverged, what, "Check the disk"));
-        self.monitor.report_damage();
+        self.monitor.confirm.report_damage();
     }
 
     /// Like [`EngineDir::fail`], for a read or an export. Those change nothing, so the state stays right without the page.
@@ -274,7 +273,7 @@ impl EngineDir {
     pub(super) fn note_idle_damage(&self, damage: Option<String>) {
         let problems = &self.monitor.problems;
         let Some(damage) = damage else {
-            if !self.monitor.has_idle_damage.get() {
+            if !self.monitor.confirm.has_idle_damage() {
                 problems.clear("idle", ProblemKind::Diverged);
             }
             return;
@@ -290,14 +289,14 @@ impl EngineDir {
         };
         let problem = Problem::new(ProblemKind::Diverged, what, advice);
 
-        let is_known = problems.list().contains(&problem) || self.monitor.has_idle_damage.get();
+        let is_known = problems.list().contains(&problem) || self.monitor.confirm.has_idle_damage();
         if !is_known {
             error!("{problem}");
         }
         problems.set("idle", problem);
 
         if self.can_repair() {
-            self.monitor.update_standing(|_| self.monitor.has_idle_damage.set(true));
+            self.monitor.confirm.report_idle_damage();
         }
     }
 
@@ -307,10 +306,10 @@ impl EngineDir {
         if is_marked {
             self.files.remove(DAMAGED)?;
         }
-        self.monitor.is_damaged.set(false);
 
-        if self.monitor.has_idle_damage.get() {
-            self.monitor.has_idle_damage.set(false);
+        let had_idle_damage = self.monitor.confirm.has_idle_damage();
+        self.monitor.confirm.clear_damage();
+        if had_idle_damage {
             self.monitor.problems.clear("idle", ProblemKind::Diverged);
 
             let what =
@@ -322,7 +321,7 @@ impl EngineDir {
 
     fn can_repair(&self) -> bool {
         let is_peer = |id: &u64| *id != self.owner.node.0;
-        let has_peers = self.monitor.standing().count.voters.iter().any(is_peer);
+        let has_peers = self.monitor.confirm.standing().count.voters.iter().any(is_peer);
         self.is_managed.get() && has_peers
     }
 }

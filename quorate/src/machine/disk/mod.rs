@@ -253,7 +253,7 @@ struct FrozenEngine {
 impl Frozen for FrozenEngine {
     fn write(&self, out: &mut dyn Sink) -> Result<(), StateError> {
         // The copy would fail at the damaged page.
-        if self.dir.monitor.has_idle_damage.get() {
+        if self.dir.monitor.confirm.has_idle_damage() {
             return Err(Error::Unavailable("this node's state is damaged; use another node".into()).into());
         }
 

@@ -88,7 +88,7 @@ impl<S: Service> Machine<S> {
     fn execute(&mut self, entry: &Entry, is_heard: bool) -> Bytes {
         // If a step of this entry has failed before, the state is saved first. Otherwise each further panic in the
         // entry would need a rebuild of its own.
-        let failures = self.executor.sinks::<S>().map(|sinks| &sinks.monitor.failures);
+        let failures = self.executor.sinks::<S>().map(|sinks| &sinks.monitor.confirm.failures);
         let needs_fallback = !self.fallback.is_active()
             && failures.is_some_and(|failures| failures.has_failed_at(entry.id.index.0));
         if needs_fallback {
@@ -99,10 +99,10 @@ impl<S: Service> Machine<S> {
         let reply = self.run_steps(entry, is_heard);
 
         if let Some(sinks) = self.executor.sinks::<S>()
-            && sinks.monitor.failures.has_new()
+            && sinks.monitor.confirm.failures.has_new()
         {
             let monitor = sinks.monitor.clone();
-            return self.recover(&monitor.failures, entry, reply);
+            return self.recover(&monitor.confirm.failures, entry, reply);
         }
 
         if let Some(began) = began {
@@ -198,7 +198,8 @@ impl<S: Service> StateMachine for Machine<S> {
 
     fn restore(&mut self, state: &mut dyn Source) -> Result<(), StateError> {
         self.forget_copies();
-        let is_accepted = self.executor.sinks::<S>().is_some_and(|sinks| sinks.monitor.is_accepting.get());
+        let is_accepted =
+            self.executor.sinks::<S>().is_some_and(|sinks| sinks.monitor.confirm.is_accepting());
         let (app, timing) = snapshot::restore(state, self.snapshots.enforce_hash && !is_accepted)?;
         self.app = app;
         self.executor.restore::<S>(timing);

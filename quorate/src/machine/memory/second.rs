@@ -172,7 +172,7 @@ impl<A: Service> Repeating<'_, A> {
 
         self.second.bytes = None;
         let size = state.as_ref().map_or(MAX_BYTES / divisor, |(bytes, _)| bytes.len());
-        self.second.spend(size.max(MIN_BYTES) * divisor, self.monitor.hashed().took);
+        self.second.spend(size.max(MIN_BYTES) * divisor, self.monitor.confirm.hash_time());
         let (bytes, hash) = state?;
 
         if let Some(last) = last.filter(|last| !is_same(hash_of(last), Some(hash))) {
@@ -211,7 +211,7 @@ impl<A: Service> Repeating<'_, A> {
 
         // Earlier steps may have agreed by chance, which takes a snapshot. A skipped field, though, survives only in the log.
         if !needs_skipped_field(app, encoded, cx) {
-            self.monitor.note_unreproducible();
+            self.monitor.confirm.note_unreproducible();
         }
     }
 }

@@ -79,7 +79,10 @@ mod tests {
         let raft = Membership::of_voters([NodeId(1)]);
         let builder = Node::builder(NodeId(1)).store(MemoryStore::new(raft.clone()));
         let node = builder
-            .start(Replica::new::<crate::Plain<_>>(Machine::new(Nothing), Arc::default()).unwrap())
+            .start(
+                Replica::new::<crate::Plain<_>>(Machine::new(Nothing), Arc::default(), Arc::default())
+                    .unwrap(),
+            )
             .await
             .unwrap();
         let client = Client::new(&node, 7);

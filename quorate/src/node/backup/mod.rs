@@ -1,7 +1,6 @@
 //! What an application adds to the [cluster's backups](crate::cluster), and recovery from a lost quorum.
 
 mod archive;
-mod copies;
 mod keep;
 mod recovery;
 

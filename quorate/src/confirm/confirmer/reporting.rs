@@ -6,13 +6,10 @@ use quorate_core::Index;
 use tokio::time::{sleep, timeout};
 use tracing::error;
 
-use super::{
-    doubt::dispute,
-    shared::{NodeShared, POLL},
-};
+use super::{Confirmer, View, doubt::dispute};
 use crate::{
-    confirm::{Cause, STOPPING, Standing},
-    replica::Control,
+    confirm::{Announcement, Cause, Control, STOPPING, Standing},
+    task::POLL,
 };
 
 /// A start or a shutdown waits this many ticks for the members' reports. They may be busy, or repairing their states.
@@ -22,7 +19,7 @@ const REPORT_TICKS: u32 = 3;
 const PAUSE_PER_HASH: u32 = 100;
 
 /// Replicas are compared at least once in this many ticks.
-pub(super) const TICKS_PER_COMPARISON: u32 = 10;
+pub(crate) const TICKS_PER_COMPARISON: u32 = 10;
 
 /// A stopping node waits this many ticks for the peers that are fetching its state.
 const HANDOVER_TICKS: u32 = 5;
@@ -42,13 +39,13 @@ pub(super) enum Unconfirmed {
     Unanswered,
 }
 
-impl NodeShared {
+impl Confirmer {
     // ---- waiting for a confirmation ----
 
     /// Waits until this replica has matched a confirmation that follows `at`. A hash at `at` itself may have been taken
     /// before the state was corrupted. It gives up once nothing has been confirmed for `patience`.
     pub(super) async fn confirm(&self, at: Index, patience: Duration) -> Result<(), Unconfirmed> {
-        let restores = self.monitor.standing().restores;
+        let restores = self.shared.standing().restores;
         let outcome = |standing: &Standing| {
             if standing.departure.is_some() {
                 Some(Err(Unconfirmed::Departed))
@@ -62,9 +59,9 @@ impl NodeShared {
         };
 
         // An unchanged state needs no entry. It is hashed again, because memory can fail at any time.
-        let is_in_doubt = self.monitor.standing().is_in_doubt();
+        let is_in_doubt = self.shared.standing().is_in_doubt();
         if !is_in_doubt {
-            let still_matches = self.read_slowly(|replica| replica.check_at_rest()).await.flatten();
+            let still_matches = self.replica.read_slowly(View::check_at_rest).await.flatten();
             if still_matches == Some(true) {
                 return Ok(());
             }
@@ -73,7 +70,7 @@ impl NodeShared {
         // An open comparison does not show that the cluster can still commit.
         let mut has_quorum = false;
         loop {
-            let before = self.monitor.standing().clone();
+            let before = self.shared.standing().clone();
             if let Some(result) = outcome(&before) {
                 return result;
             }
@@ -81,12 +78,12 @@ impl NodeShared {
             if !has_quorum || !before.has_compared_since(at.0 + 1) {
                 has_quorum = self.open_comparison_after(at).await;
             }
-            if has_quorum && let Ok(result) = timeout(patience, self.monitor.until(outcome)).await {
+            if has_quorum && let Ok(result) = timeout(patience, self.shared.until(outcome)).await {
                 return result;
             }
 
             // Keep waiting for as long as the cluster confirms anything.
-            let now = self.monitor.standing();
+            let now = self.shared.standing();
             if now.confirmed() != before.confirmed() {
                 continue;
             }
@@ -104,19 +101,19 @@ impl NodeShared {
     /// Returns `false` if the cluster commits nothing. An overload or an election only delays the comparison.
     async fn open_comparison_after(&self, at: Index) -> bool {
         loop {
-            let commit = self.raft.progress().borrow().commit;
-            let proposed = self.raft.propose(Control::Compare(())).await;
+            let commit = self.node.raft.progress().borrow().commit;
+            let proposed = self.node.raft.propose(Control::Compare(())).await;
             if proposed.is_ok() {
                 return true;
             }
 
-            sleep(self.policy.tick).await;
-            if self.raft.progress().borrow().commit == commit {
+            sleep(self.node.tick).await;
+            if self.node.raft.progress().borrow().commit == commit {
                 return false;
             }
 
             // The reply waits for the hash, which may take longer than any request.
-            let standing = self.monitor.standing();
+            let standing = self.shared.standing();
             let has_opened = standing.has_compared_since(at.0 + 1) || standing.matched > at.0;
             if has_opened {
                 return true;
@@ -126,22 +123,22 @@ impl NodeShared {
 
     /// Confirms the state as of its last change.
     async fn confirm_briefly(&self) -> Result<(), Unconfirmed> {
-        self.confirm(Index(self.monitor.changed_at()), self.report_patience()).await
+        self.confirm(Index(self.shared.changed_at()), self.report_patience()).await
     }
 
-    pub(super) fn report_patience(&self) -> Duration {
-        (self.policy.tick + self.monitor.hashed().took * 2) * REPORT_TICKS
+    pub(crate) fn report_patience(&self) -> Duration {
+        (self.node.tick + self.shared.hashed().took * 2) * REPORT_TICKS
     }
 
     /// Waits until a starting node's state is confirmed, or at least undisputed.
-    pub(super) async fn confirm_at_start(&self) {
+    pub(crate) async fn confirm_at_start(&self) {
         loop {
             match self.confirm_briefly().await {
                 Ok(()) | Err(Unconfirmed::Unanswered) => return,
                 Err(Unconfirmed::Disputed) => {
-                    error!(node = %self.raft.id(), "this node is waiting: {}", dispute());
-                    let is_settled = self.monitor.until(|standing| (!standing.is_disputed()).then_some(()));
-                    let _reminds = timeout(self.policy.tick * TICKS_PER_COMPARISON, is_settled).await;
+                    error!(node = %self.node.raft.id(), "this node is waiting: {}", dispute());
+                    let is_settled = self.shared.until(|standing| (!standing.is_disputed()).then_some(()));
+                    let _reminds = timeout(self.node.tick * TICKS_PER_COMPARISON, is_settled).await;
                 }
                 // Do not compare again: until this node runs the others' release, each comparison of a busy cluster
                 // makes it depart again.
@@ -157,18 +154,18 @@ impl NodeShared {
 
     /// Leaves nothing that only this build could decide, as far as the other members answer in time.
     pub(super) async fn settle_before_shutdown(&self) {
-        self.is_stopping.set(true);
-        self.monitor.update_standing(|_| {});
-        if self.raft.leadership().borrow().leader.is_none() {
+        self.node.is_stopping.set(true);
+        self.shared.update_standing(|_| {});
+        if self.node.raft.leadership().borrow().leader.is_none() {
             return;
         }
 
         // From its announcement on, no step is shown before it is settled, so the next build may fail it.
         let is_unshared = |standing: &Standing| {
-            let is_announced = standing.count.verdicts.builds.get(&self.raft.id().0) == Some(&STOPPING);
+            let is_announced = standing.count.verdicts.builds.get(&self.node.raft.id().0) == Some(&STOPPING);
             (is_announced || standing.count.verdicts.shared_build().is_none()).then_some(())
         };
-        let _still_shared = timeout(self.policy.tick, self.monitor.until(is_unshared)).await;
+        let _still_shared = timeout(self.node.tick, self.shared.until(is_unshared)).await;
         self.confirm_before_shutdown().await;
 
         // The peers that this build has overruled may have no other source.
@@ -176,13 +173,13 @@ impl NodeShared {
             let has_peer_aside = standing.count.verdicts.aside().next().is_some();
             (standing.departure.is_some() || !has_peer_aside).then_some(())
         };
-        let _still_needed = timeout(self.policy.tick * HANDOVER_TICKS, self.monitor.until(is_unneeded)).await;
+        let _still_needed = timeout(self.node.tick * HANDOVER_TICKS, self.shared.until(is_unneeded)).await;
     }
 
     /// Confirms the state after the last commands, so that no other release can give them another result.
     async fn confirm_before_shutdown(&self) {
-        let is_changed = || self.monitor.changed_at() > self.monitor.standing().confirmed();
-        let is_alone = self.monitor.standing().count.voters == [self.raft.id().0];
+        let is_changed = || self.shared.changed_at() > self.shared.standing().confirmed();
+        let is_alone = self.shared.standing().count.voters == [self.node.raft.id().0];
         let confirm = async {
             // The commands that this node has queued may follow a comparison. Those of a peer would never end.
             while is_changed() && self.confirm_briefly().await.is_ok() && is_alone {}
@@ -190,51 +187,52 @@ impl NodeShared {
         let _unconfirmed = timeout(self.report_patience() / REPORT_TICKS, confirm).await;
     }
 
-    pub(super) async fn until_not_departed(&self) {
-        self.monitor.until(|standing| standing.departure.is_none().then_some(())).await;
+    pub(crate) async fn until_not_departed(&self) {
+        self.shared.until(|standing| standing.departure.is_none().then_some(())).await;
     }
 
     fn is_expected_to_differ(&self) -> bool {
-        let standing = self.monitor.standing();
+        let standing = self.shared.standing();
         standing.is_rolling_back
             || standing.departure.is_some_and(|it| matches!(it.cause, Cause::Verdict { .. }))
     }
 
     pub(super) fn check_interval(&self) -> Duration {
-        self.policy.tick.max(self.monitor.hashed().took.saturating_mul(PAUSE_PER_HASH))
+        self.node.tick.max(self.shared.hashed().took.saturating_mul(PAUSE_PER_HASH))
     }
 
     // ---- the task ----
 
     /// Proposes whatever the cluster has yet to hear from this member. Never returns.
-    pub(super) async fn report_forever(&self) {
+    ///
+    /// `announcement` returns what this node must say about its release, if the log lacks that.
+    pub(crate) async fn report_forever(&self, announcement: impl Fn(&Standing) -> Option<Announcement>) {
+        let due_entry = |standing: &Standing| {
+            announcement(standing).map(Control::Announce).or_else(|| self.due_entry(standing))
+        };
+
         loop {
-            let due = self.monitor.until(|standing| self.due_entry(standing)).await;
+            let due = self.shared.until(due_entry).await;
 
             // A busy leader may refuse it, and every caller may be waiting for it.
-            if self.raft.propose(due.clone()).await.is_err() {
+            if self.node.raft.propose(due.clone()).await.is_err() {
                 sleep(POLL).await;
                 continue;
             }
 
             // The leader may have replied before this node applied the entry.
-            let is_counted =
-                |standing: &Standing| (self.due_entry(standing).as_ref() != Some(&due)).then_some(());
-            let _repeated = timeout(self.policy.tick, self.monitor.until(is_counted)).await;
+            let is_counted = |standing: &Standing| (due_entry(standing).as_ref() != Some(&due)).then_some(());
+            let _repeated = timeout(self.node.tick, self.shared.until(is_counted)).await;
         }
     }
 
     fn due_entry(&self, standing: &Standing) -> Option<Control> {
-        let node = self.raft.id().0;
+        let node = self.node.raft.id().0;
 
         // A success outranks a failure, because it may have been shown.
         let objection = || standing.due_objection(node).map(Control::Verdict);
         let report = || standing.due_report(node).map(Control::Report);
         let comparison = || standing.needs_comparison(node).then_some(Control::Compare(()));
-        self.due_announcement(standing)
-            .map(Control::Announce)
-            .or_else(objection)
-            .or_else(report)
-            .or_else(comparison)
+        objection().or_else(report).or_else(comparison)
     }
 }

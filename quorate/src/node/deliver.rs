@@ -1,17 +1,8 @@
 //! [`Node::deliver`]: sends the items of an outbox from the leader (decision 61).
 //!
-//! This module has the call and its options, and erases the application's types. `courier` does the work.
+//! This module only erases the application's types. [`feed`](crate::feed) does the work.
 
-mod courier;
-
-use std::{
-    fmt::{self, Display},
-    ops::RangeInclusive,
-    pin::Pin,
-    sync::Arc,
-    task::{self, Poll},
-    time::Duration,
-};
+use std::{fmt::Display, ops::RangeInclusive, sync::Arc};
 
 use quorate_runtime_tokio::{BoxFuture, Consistency};
 
@@ -21,68 +12,8 @@ use crate::{
     codec::printable,
     env::BoxedFuture,
     error::{Error, Result, Stopped},
-    feed::{Extent, Pending},
+    feed::{Attempt, Delivery, Extent, Pending, Source, dispatch},
 };
-use courier::{Attempt, Source};
-
-/// Longer times are cut to this, so that no deadline overflows.
-const MAX_TIME: Duration = Duration::from_secs(365 * 86_400);
-
-const MAX_CONCURRENCY: usize = 10_000;
-
-#[derive(Clone, Copy, Debug)]
-struct Options {
-    concurrency: usize,
-    timeout: Duration,
-    first_pause: Duration,
-    longest_pause: Duration,
-}
-
-/// The future of [`Node::deliver`], which completes once the node has stopped. Set its options before you spawn it.
-#[must_use = "it delivers nothing unless it is spawned or awaited"]
-pub struct Delivery {
-    options: Options,
-    start: Box<dyn Fn(Options) -> BoxFuture<Stopped> + Send>,
-    running: Option<BoxFuture<Stopped>>,
-}
-
-impl Delivery {
-    /// Sets how many attempts may run at once, clamped to 1 to 10,000. Retries, and the items that a new leader
-    /// finds, use at most half of them. Default 32.
-    pub fn concurrency(mut self, attempts: usize) -> Self {
-        self.options.concurrency = attempts.clamp(1, MAX_CONCURRENCY);
-        self
-    }
-
-    /// Sets after how long an attempt is cancelled, and counts as failed. Default 30 s.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.options.timeout = timeout.min(MAX_TIME);
-        self
-    }
-
-    /// Sets the pause after an item's first failure, which is at least 1 ms. It doubles with each further one, up to
-    /// `longest`. A new leader begins again with `first`. The defaults are 100 ms and 1 min.
-    pub fn backoff(mut self, first: Duration, longest: Duration) -> Self {
-        self.options.first_pause = first.clamp(Duration::from_millis(1), MAX_TIME);
-        self.options.longest_pause = longest.clamp(self.options.first_pause, MAX_TIME);
-        self
-    }
-}
-
-impl Future for Delivery {
-    type Output = Stopped;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Stopped> {
-        let Self { options, start, running } = &mut *self;
-        running.get_or_insert_with(|| start(*options)).as_mut().poll(cx)
-    }
-}
-
-impl fmt::Debug for Delivery {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Delivery").field(&self.options).finish()
-    }
-}
 
 impl<S: Typed<Command: Send, Reply: Send>> Node<S> {
     /// Delivers the items of an [outbox](crate::outbox) [while this node leads](Node::while_leader), each at least once.
@@ -130,20 +61,14 @@ impl<S: Typed<Command: Send, Reply: Send>> Node<S> {
         let start = move |options| {
             let closures = closures.clone();
             let task = move |node: Self| {
-                let shared = node.shared().clone();
+                let context = node.shared().context.clone();
                 let source = TypedSource { node, closures: closures.clone() };
-                courier::run(Box::new(source), shared, options)
+                dispatch(Box::new(source), context, options)
             };
             Box::pin(node.while_leader(task)) as BoxFuture<Stopped>
         };
 
-        let options = Options {
-            concurrency: 32,
-            timeout: Duration::from_secs(30),
-            first_pause: Duration::from_millis(100),
-            longest_pause: Duration::from_secs(60),
-        };
-        Delivery { options, start: Box::new(start), running: None }
+        Delivery::new(Box::new(start))
     }
 }
 

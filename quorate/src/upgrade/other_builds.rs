@@ -8,16 +8,16 @@ use quorate_core::NodeId;
 use quorate_runtime_tokio::{self as runtime, AnyMachine};
 use tokio::{task::JoinSet, time::timeout};
 
-use super::entry_sender::Call;
 use crate::{
     apply::Recoder,
     codec::{batch, markers::CONTROL},
     confirm::{Count, STOPPING},
     error::Error,
     once::Header,
+    task::Call,
 };
 
-pub(super) struct OtherBuilds {
+pub(crate) struct OtherBuilds {
     raft: runtime::Node<AnyMachine>,
     recoder: Recoder,
     build: u64,
@@ -27,7 +27,7 @@ pub(super) struct OtherBuilds {
 
 impl OtherBuilds {
     /// Also begins to answer the other members.
-    pub(super) fn new(
+    pub(crate) fn new(
         raft: runtime::Node<AnyMachine>,
         recoder: Recoder,
         build: u64,
@@ -45,7 +45,7 @@ impl OtherBuilds {
     ///
     /// # Errors
     /// Unless a majority of the voters is known to read the others alike.
-    pub(super) async fn check(&self, calls: &mut Vec<Call>, count: &Count) -> Result<(), String> {
+    pub(crate) async fn check(&self, calls: &mut Vec<Call>, count: &Count) -> Result<(), String> {
         let build_of = |member: &u64| count.verdicts.builds.get(member).copied().filter(|it| *it != STOPPING);
         let members = count.voters.iter().chain(&count.learners).copied();
         let (mut agreeing, others): (Vec<u64>, Vec<u64>) =

@@ -1,24 +1,24 @@
 //! Keeps this replica's results from showing until their steps are settled (decision 67).
 
-use quorate_core::{Index, LogId, StateMachine, sessions};
+use quorate_core::{Index, LogId};
 
-use super::{Replica, ReplicaReply, UnsettledReply};
+use super::{Checker, Subject};
 use crate::{
     codec::Step,
     confirm::{Cause, Failure, MAX_STEPS, Unsettled, Verdict},
 };
 
-impl<M: StateMachine> Replica<M> {
+impl Checker {
     // ---- entries ----
 
-    pub(super) fn apply_verdict(&mut self, entry: LogId, verdict: &Verdict) {
+    pub(crate) fn apply_verdict(&mut self, entry: LogId, verdict: &Verdict) {
         let is_valid = self.count.verdicts.decide(verdict, entry.term.0);
         if !is_valid {
             return;
         }
 
         self.decided_ahead = self.decided_ahead.max(verdict.through);
-        self.monitor.failures.skip(verdict.failures(), true);
+        self.shared.failures.skip(verdict.failures(), true);
 
         // This replica's outcomes are unknown, or no longer matter.
         if self.has_given_up || self.is_withdrawn() {
@@ -41,7 +41,7 @@ impl<M: StateMachine> Replica<M> {
         let decided = self.count.verdicts.decided;
         if verdict.follows(self.decided_ahead.max(decided), entry.term.0) {
             self.decided_ahead = verdict.through;
-            self.monitor.failures.skip(verdict.failures(), false);
+            self.shared.failures.skip(verdict.failures(), false);
         }
     }
 
@@ -56,36 +56,38 @@ impl<M: StateMachine> Replica<M> {
 
     // ---- this replica's own steps ----
 
-    /// Takes note of the outcomes of the steps in the entry at `index`.
-    pub(super) fn follow_steps(&mut self, index: Index) {
-        self.outcomes.add(self.monitor.failures.take_outcome());
+    /// Takes note of the outcomes of the steps in the entry at `index`. Returns whether any has failed.
+    pub(crate) fn follow_steps(&mut self, index: Index) -> bool {
+        self.outcomes.add(self.shared.failures.take_outcome());
         self.is_record_due = true;
 
-        let new = self.monitor.failures.take_new();
+        let new = self.shared.failures.take_new();
         if new.is_empty() {
             // The leader settles them.
             if !self.is_shared() && self.rebuilds_until.is_none() {
-                self.monitor.update_standing(|standing| standing.count.changed = index.0);
+                self.shared.update_standing(|standing| standing.count.changed = index.0);
             }
-            return;
+            return false;
         }
 
         if !self.is_withdrawn() {
             self.undecided.extend(new);
         }
 
-        if self.monitor.failures.is_state_broken.get() {
+        if self.shared.failures.is_state_broken.get() {
             self.has_given_up = true;
             self.broken_at = Some(index);
             self.shown_through = self.shown_through.max(index.0);
         }
-        self.publish();
+        true
     }
 
     /// Returns whether this replica may show a step that has succeeded here, before that is settled.
     fn is_shared(&self) -> bool {
         // A hand-written state machine has no failed steps, and a replica without a node has nobody to show one to.
-        self.count.verdicts.is_shared(self.checks.build) || !self.is_typed() || self.checks.node.is_none()
+        self.count.verdicts.is_shared(self.checks.build)
+            || !self.kind.is_typed()
+            || self.checks.node.is_none()
     }
 
     /// Returns what must be settled before a result of the current state is shown, if anything.
@@ -93,7 +95,7 @@ impl<M: StateMachine> Replica<M> {
         let through = if self.is_shared() {
             self.undecided.last()?.step
         } else {
-            Step::end_of(self.monitor.changed_at())
+            Step::end_of(self.shared.changed_at())
         };
 
         (through > self.count.settled()).then(|| Unsettled {
@@ -103,18 +105,11 @@ impl<M: StateMachine> Replica<M> {
         })
     }
 
-    /// Adds to a reply how far it can be trusted.
-    pub(super) fn qualify(&self, reply: sessions::Reply) -> ReplicaReply {
-        let is_own_state_in_doubt = self.is_withdrawn() || self.monitor.is_accepting.get();
+    /// Returns whether no reply may leave this replica, whatever is settled.
+    pub(crate) fn withholds_replies(&self) -> bool {
+        let is_own_state_in_doubt = self.is_withdrawn() || self.shared.is_accepting.get();
         let is_rebuilding = self.broken_at.is_some() || self.rebuilds_until.is_some();
-        if is_own_state_in_doubt || is_rebuilding || self.undecided.len() > MAX_STEPS {
-            return ReplicaReply::Withheld;
-        }
-
-        match self.unsettled() {
-            Some(outcomes) => ReplicaReply::Unsettled(UnsettledReply { reply, outcomes }),
-            None => ReplicaReply::Session(reply),
-        }
+        is_own_state_in_doubt || is_rebuilding || self.undecided.len() > MAX_STEPS
     }
 
     /// Returns whether a read must wait, because a step has failed here or the members' states differ.
@@ -122,14 +117,9 @@ impl<M: StateMachine> Replica<M> {
         self.is_undecided() || self.count.disputed > 0
     }
 
-    /// Returns the last entry that this replica has applied.
-    pub(crate) fn last_index(&self) -> Index {
-        self.last.map_or(Index(0), |last| last.index)
-    }
-
     /// Returns whether the state must not be shown yet, because a failure awaits its verdict.
     pub(crate) fn is_undecided(&self) -> bool {
-        self.monitor.failures.are_undecided.get()
+        self.shared.failures.are_undecided.get()
     }
 
     /// Returns whether the state must not be stored yet, so that a release that can apply a failed step can try it again.
@@ -138,42 +128,42 @@ impl<M: StateMachine> Replica<M> {
     /// can have seen succeed is stored once its verdict is overdue, and is still undecided wherever it is restored.
     pub(super) fn must_await_verdict(&self) -> bool {
         let is_overdue =
-            self.undecided.first().is_some_and(|first| self.monitor.failures.is_overdue(first.step));
+            self.undecided.first().is_some_and(|first| self.shared.failures.is_overdue(first.step));
         let is_unseen =
             || !self.undecided.iter().any(|failure| self.count.verdicts.may_be_acknowledged(failure));
-        let may_store_undecided = is_overdue && self.adapter.kind().is_on_disk() && is_unseen();
+        let may_store_undecided = is_overdue && self.kind.is_on_disk() && is_unseen();
 
         self.is_undecided() && !may_store_undecided
     }
 
     /// Releases the events and the callers that no longer wait for a verdict.
-    pub(super) fn release_settled(&self) {
+    pub(super) fn release_settled(&self, state: &dyn Subject) {
         if self.broken_at.is_none() && !self.is_withdrawn() {
             let settled = self.count.settled();
             let first_failure = self.undecided.first().map(|first| first.step);
             let is_shared = self.is_shared();
 
             let may_show = |step| (is_shared || step <= settled) && first_failure.is_none_or(|it| step < it);
-            self.adapter.release_events(self.machine(), &may_show);
+            state.release_events(&may_show);
         }
-        self.monitor.holds_results.set(!self.is_shared());
+        self.shared.holds_results.set(!self.is_shared());
 
         let is_waiting = !self.undecided.is_empty() || self.broken_at.is_some();
-        self.monitor.failures.are_undecided.set(is_waiting && !self.is_withdrawn());
+        self.shared.failures.are_undecided.set(is_waiting && !self.is_withdrawn());
     }
 
     /// Called once a snapshot has replaced the state that had reached `last`. Returns whether it is the beginning of a
     /// rebuild, after which the state will be as it was.
-    pub(super) fn follow_restore(&mut self, last: Index) -> bool {
-        let failures = &self.monitor.failures;
+    pub(crate) fn follow_restore(&mut self, last: Index) -> bool {
+        let failures = &self.shared.failures;
         failures.is_state_broken.set(false);
 
         // A rebuild starts from a snapshot that precedes the broken step. One that includes the step comes from a peer.
         let broken_at = self.broken_at.take();
-        let mut standing = self.monitor.standing();
+        let mut standing = self.shared.standing();
         let is_repair = standing.departure.is_some_and(|departure| departure.may_rebuild);
         let is_rebuild =
-            broken_at.or(is_repair.then_some(last)).is_some_and(|at| self.monitor.changed_at() < at.0);
+            broken_at.or(is_repair.then_some(last)).is_some_and(|at| self.shared.changed_at() < at.0);
 
         // Until its end, the node must neither show nor report the past.
         if is_rebuild && is_repair {
@@ -189,11 +179,8 @@ impl<M: StateMachine> Replica<M> {
         is_rebuild
     }
 
-    /// Ends the rebuild if it has reached `index`.
-    pub(super) fn finish_rebuild(&mut self, index: Index) {
-        if self.rebuilds_until.is_some_and(|until| until <= index) {
-            self.rebuilds_until = None;
-            self.publish();
-        }
+    /// Ends the rebuild if it has reached `index`, and returns whether it has.
+    pub(crate) fn finish_rebuild(&mut self, index: Index) -> bool {
+        self.rebuilds_until.take_if(|until| *until <= index).is_some()
     }
 }

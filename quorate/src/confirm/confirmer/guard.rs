@@ -12,60 +12,64 @@ use quorate_core::{Index, NodeId};
 use quorate_runtime_tokio::{BoxFuture, SnapshotGuard};
 
 use super::{
-    confirmation::{TICKS_PER_COMPARISON, Unconfirmed},
+    Confirmer,
     large_state::{self, LARGE_STATE_BYTES},
-    shared::{CheckPolicy, NodeShared},
+    reporting::{TICKS_PER_COMPARISON, Unconfirmed},
 };
-use crate::apply::Monitor;
+use crate::confirm::Shared;
 
-/// The runtime needs its guard before the node exists, which is therefore attached later.
+/// The runtime needs its guard before the confirmer exists, which is therefore attached later.
 pub(crate) struct Guard {
-    pub(super) monitor: Arc<Monitor>,
-    policy: CheckPolicy,
-    node: OnceLock<Weak<NodeShared>>,
+    pub(super) shared: Arc<Shared>,
+    /// The size from which a state counts as large.
+    large_state_bytes: u64,
+    confirmer: OnceLock<Weak<Confirmer>>,
     /// This node alone must not apply the entries up to here again.
     obsolete: AtomicU64,
 }
 
 impl Guard {
-    pub(crate) fn new(monitor: Arc<Monitor>, policy: CheckPolicy) -> Arc<Self> {
-        Arc::new(Self { monitor, policy, node: OnceLock::new(), obsolete: AtomicU64::new(0) })
+    /// A test may replace [`LARGE_STATE_BYTES`].
+    pub(crate) fn new(shared: Arc<Shared>, large_state_bytes: Option<u64>) -> Arc<Self> {
+        let large_state_bytes = large_state_bytes.unwrap_or(LARGE_STATE_BYTES);
+        Arc::new(Self { shared, large_state_bytes, confirmer: OnceLock::new(), obsolete: AtomicU64::new(0) })
     }
 
-    pub(super) fn attach(&self, node: &Arc<NodeShared>) {
-        self.node.get_or_init(|| Arc::downgrade(node));
+    pub(super) fn attach(&self, confirmer: &Arc<Confirmer>) {
+        self.confirmer.get_or_init(|| Arc::downgrade(confirmer));
     }
 
     pub(super) fn drop_log_through(&self, index: Index) {
         self.obsolete.fetch_max(index.0, Relaxed);
     }
 
-    fn node(&self) -> Option<Arc<NodeShared>> {
-        self.node.get().and_then(Weak::upgrade)
+    fn confirmer(&self) -> Option<Arc<Confirmer>> {
+        self.confirmer.get().and_then(Weak::upgrade)
     }
 }
 
 impl SnapshotGuard for Guard {
     fn approve(&self, at: Index, is_for_peer: bool) -> BoxFuture<Result<(), String>> {
-        let node = self.node();
+        let confirmer = self.confirmer();
         Box::pin(async move {
-            let node = node.ok_or("the node is starting")?;
+            let confirmer = confirmer.ok_or("the node is starting")?;
 
             // The chosen member writes its snapshot first. Only then does its report confirm that state.
-            let hold = node.monitor.standing().hold().cloned();
-            let is_chosen = hold
-                .is_some_and(|hold| hold.keeps_state && hold.node == node.raft.id().0 && hold.index <= at.0);
+            let hold = confirmer.shared.standing().hold().cloned();
+            let is_chosen = hold.is_some_and(|hold| {
+                hold.keeps_state && hold.node == confirmer.node.raft.id().0 && hold.index <= at.0
+            });
             if is_chosen {
                 return Ok(());
             }
 
-            match node.confirm(at, node.check_interval() * TICKS_PER_COMPARISON).await {
+            match confirmer.confirm(at, confirmer.check_interval() * TICKS_PER_COMPARISON).await {
                 // The peer may be the one that a quorum lacks.
                 Err(Unconfirmed::NoQuorum) if is_for_peer => Ok(()),
                 // Or the one that a confirmation lacks, because its state is being replaced. This node has matched
                 // every confirmation so far, and none is disputed.
                 Err(Unconfirmed::Unanswered)
-                    if is_for_peer && node.monitor.standing().count.verdicts.aside().next().is_some() =>
+                    if is_for_peer && confirmer.shared.standing().count.verdicts.aside().next().is_some() =>
                 {
                     Ok(())
                 }
@@ -75,31 +79,31 @@ impl SnapshotGuard for Guard {
     }
 
     fn is_in_doubt(&self) -> bool {
-        if self.monitor.is_withdrawn.get() {
+        if self.shared.is_withdrawn.get() {
             return true;
         }
-        self.monitor.standing().is_in_doubt()
+        self.shared.standing().is_in_doubt()
     }
 
     fn obsolete_through(&self) -> Index {
-        let obsolete = self.monitor.standing().count.obsolete;
+        let obsolete = self.shared.standing().count.obsolete;
         Index(obsolete.max(self.obsolete.load(Relaxed)))
     }
 
     fn turn_length(&self, bytes: u64) -> Option<Duration> {
-        let is_large = bytes >= self.policy.large_state_bytes.unwrap_or(LARGE_STATE_BYTES);
+        let is_large = bytes >= self.large_state_bytes;
         is_large.then(|| large_state::turn_length(bytes))
     }
 
     fn time_until_turn(&self, length: Duration) -> Duration {
-        self.node().map_or(Duration::ZERO, |node| node.time_until_turn(length))
+        self.confirmer().map_or(Duration::ZERO, |confirmer| confirmer.time_until_turn(length))
     }
 
     fn snapshot_sources(&self) -> BoxFuture<Vec<NodeId>> {
-        let node = self.node();
+        let confirmer = self.confirmer();
         Box::pin(async move {
-            let Some(node) = node else { return Vec::new() };
-            node.snapshot_sources().await
+            let Some(confirmer) = confirmer else { return Vec::new() };
+            confirmer.snapshot_sources().await
         })
     }
 

@@ -1,27 +1,28 @@
 //! Chooses one member's state, and ends this node's own holds (decision 67). The leader ends any other.
 
+use bytes::Bytes;
 use quorate_core::{Index, NodeId};
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
-use super::shared::{NodeShared, POLL};
+use super::{Confirmer, View};
 use crate::{
-    confirm::{Hold, Report, STOPPING, Standing},
+    confirm::{Control, Hold, Report, STOPPING, SetHold, Standing},
     env::notes::KEEP_STATE,
     error::{Error, Result, Stopped},
     members::MembershipError,
-    replica::{Control, Migrate, SetHold},
+    task::POLL,
 };
 
 /// How often the chosen member proposes its report before it gives up.
 const REPORT_ATTEMPTS: u32 = 3;
 
-impl NodeShared {
+impl Confirmer {
     /// Implements [`Node::keep_state`](crate::Node::keep_state), and with `is_rollback`
     /// [`Node::keep_state_for_rollback`](crate::Node::keep_state_for_rollback).
-    pub(super) async fn keep_state(&self, member: NodeId, is_rollback: bool) -> Result<()> {
-        self.raft.read(|_| ()).await?;
-        let before = self.monitor.standing().count.clone();
+    pub(crate) async fn keep_state(&self, member: NodeId, is_rollback: bool) -> Result<()> {
+        self.node.raft.read(|_| ()).await?;
+        let before = self.shared.standing().count.clone();
         let is_member = before.voters.contains(&member.0) || before.learners.contains(&member.0);
         if !is_member {
             return Err(MembershipError::NotFound.into());
@@ -39,18 +40,18 @@ impl NodeShared {
         let hold = SetHold { ends: 0, node: member.0, keeps_state: true, may_have_departed, rollback };
 
         let unknown = |error| Error::Unknown(format!("it is unknown whether the state was chosen: {error}"));
-        self.raft.propose(Control::Hold(hold)).await?;
-        self.raft.read(|_| ()).await.map_err(unknown)?;
+        self.node.raft.propose(Control::Hold(hold)).await?;
+        self.node.raft.read(|_| ()).await.map_err(unknown)?;
 
         // The hold may have begun at any index after this one.
         let began = before.latest();
         let outcome = self
-            .monitor
+            .shared
             .until(|standing| (!standing.is_choosing()).then_some(standing.count.obsolete > began));
         let is_chosen = tokio::select! {
             biased;
             is_chosen = outcome => is_chosen,
-            stopped = self.raft.stopped() => return Err(Error::Unknown(stopped.to_string())),
+            stopped = self.node.raft.stopped() => return Err(Error::Unknown(stopped.to_string())),
         };
 
         if !is_chosen {
@@ -61,62 +62,62 @@ impl NodeShared {
     }
 
     /// Keeps the state of a start that the operator has accepted in advance, or whose replay another one might not repeat.
-    pub(super) async fn keep_replayed_state(&self) {
-        if !self.monitor.is_accepting.get() && self.monitor.unreproducible() == 0 {
+    pub(crate) async fn keep_replayed_state(&self) {
+        if !self.shared.is_accepting.get() && self.shared.unreproducible() == 0 {
             return;
         }
 
         // Only a state that has a snapshot can be kept.
-        if let Some(Err(error)) = self.read_slowly(|replica| replica.export()).await {
-            if !self.monitor.is_accepting.get() {
+        if let Some(Err(error)) = self.replica.read_slowly(View::export).await {
+            if !self.shared.is_accepting.get() {
                 return;
             }
             self.disk.write_note(KEEP_STATE, &[]);
             let why = format!("its state cannot be kept, because that would not survive a restart: {error}");
-            return self.stop_and_wait(Stopped::Incompatible { why }).await;
+            return self.node.stop_and_wait(Stopped::Incompatible { why }).await;
         }
 
-        let node = self.raft.id();
+        let node = self.node.raft.id();
         loop {
             // A sole voter must write its snapshot before anything confirms its state.
-            let has_peers = self.monitor.standing().count.voters != [node.0];
+            let has_peers = self.shared.standing().count.voters != [node.0];
             if has_peers && let Some(index) = self.outvoted_at().await {
                 error!(%node, "this node's state is not kept, because a majority serves another. To replace that, stop them first");
                 self.disk.write_note(KEEP_STATE, &[]);
-                return self.stop_and_wait(Stopped::Diverged { node, index }).await;
+                return self.node.stop_and_wait(Stopped::Diverged { node, index }).await;
             }
 
             let Err(error) = self.keep_state(node, false).await else { break };
             warn!(%node, %error, "this node's state has yet to be kept");
-            sleep(self.policy.tick).await;
+            sleep(self.node.tick).await;
         }
-        self.monitor.failures.set_build(self.policy.build);
-        self.monitor.is_accepting.set(false);
+        self.shared.failures.set_build(self.node.build);
+        self.shared.is_accepting.set(false);
         self.disk.write_note(KEEP_STATE, &[]);
     }
 
     /// Opens a comparison, and returns its index if a majority of the voters confirms another state than this node's.
     async fn outvoted_at(&self) -> Option<Index> {
-        let before = self.monitor.standing().count.latest();
-        while self.raft.propose(Control::Compare(())).await.is_err() {
+        let before = self.shared.standing().count.latest();
+        while self.node.raft.propose(Control::Compare(())).await.is_err() {
             sleep(POLL).await;
         }
 
         let confirmed =
-            self.monitor.until(|standing| (standing.confirmed() > before).then(|| standing.clone()));
+            self.shared.until(|standing| (standing.confirmed() > before).then(|| standing.clone()));
         let Standing { count, matched, .. } = timeout(self.report_patience(), confirmed).await.ok()?;
         let has_majority = count.confirmed.members.len() * 2 > count.voters.len();
         (has_majority && matched != count.confirmed.index).then_some(Index(count.confirmed.index))
     }
 
     /// Ends each of this node's holds. Never returns.
-    pub(super) async fn tend_holds(&self) {
-        let node = self.raft.id().0;
+    pub(crate) async fn tend_holds(&self) {
+        let node = self.node.raft.id().0;
         loop {
-            let hold = self.monitor.until(|it| it.hold().filter(|hold| hold.node == node).cloned()).await;
+            let hold = self.shared.until(|it| it.hold().filter(|hold| hold.node == node).cloned()).await;
             let tend = async {
                 self.finish_own(&hold).await;
-                self.end_hold(&hold, None).await;
+                self.end_hold(&hold, Control::end_hold(hold.index).into()).await;
             };
 
             tokio::select! {
@@ -137,45 +138,43 @@ impl NodeShared {
         }
 
         // The member may have been rolled back since the report for which it was chosen.
-        if !hold.may_have_departed && self.monitor.standing().departure.is_some() {
+        if !hold.may_have_departed && self.shared.standing().departure.is_some() {
             return;
         }
 
         // A confirmation would let the undecided step stand, although this state lacks its effect.
-        if !self.monitor.standing().is_decided() {
+        if !self.shared.standing().is_decided() {
             return;
         }
 
         // The others fetch this snapshot, so it must exist before they give up their states.
-        let node = self.raft.id();
-        self.monitor.set_chosen_at(hold.index);
-        if let Err(error) = self.raft.snapshot().await {
+        let node = self.node.raft.id();
+        self.shared.set_chosen_at(hold.index);
+        if let Err(error) = self.node.raft.snapshot().await {
             warn!(%node, %error, "this node's state cannot be kept");
             return;
         }
 
         info!(%node, "this node's state replaces any other");
         for _ in 0..REPORT_ATTEMPTS {
-            let Some(hash) = self.monitor.standing().hash_at(hold.index) else { return };
+            let Some(hash) = self.shared.standing().hash_at(hold.index) else { return };
             let report = Report { node: node.0, comparison: hold.index, hash, ..Report::default() };
-            let _repeated = self.raft.propose(Control::Report(report)).await;
-            sleep(self.policy.tick).await;
+            let _repeated = self.node.raft.propose(Control::Report(report)).await;
+            sleep(self.node.tick).await;
         }
     }
 
-    /// Ends the hold, with a switch if there is a `version`.
-    pub(super) async fn end_hold(&self, hold: &Hold, version: Option<u32>) {
-        let switch = |version| Control::Migrate(Migrate { version, hold: hold.index });
-        let end = version.map_or(Control::end_hold(hold.index), switch);
+    /// Proposes `end` until the hold has ended.
+    pub(crate) async fn end_hold(&self, hold: &Hold, end: Bytes) {
         loop {
-            let _repeated = self.raft.propose(end.clone()).await;
-            if timeout(self.policy.tick, self.until_ended(hold)).await.is_ok() {
+            let _repeated = self.node.raft.propose(end.clone()).await;
+            if timeout(self.node.tick, self.until_ended(hold)).await.is_ok() {
                 return;
             }
         }
     }
 
-    pub(super) async fn until_ended(&self, hold: &Hold) {
-        self.monitor.until(|standing| (standing.hold() != Some(hold)).then_some(())).await;
+    pub(crate) async fn until_ended(&self, hold: &Hold) {
+        self.shared.until(|standing| (standing.hold() != Some(hold)).then_some(())).await;
     }
 }

@@ -1,14 +1,14 @@
 //! Waits for a doubt to end, and tells the operator about one that lasts (decision 67).
 
+use quorate_core::Index;
 use quorate_runtime_tokio::{self as runtime, AnyMachine};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::error;
 
-use super::{confirmation::TICKS_PER_COMPARISON, shared::NodeShared};
+use super::{Confirmer, View, reporting::TICKS_PER_COMPARISON};
 use crate::{
-    apply::Monitor,
     codec::Step,
-    confirm::{Obstacle, Standing, Unsettled},
+    confirm::{Obstacle, Shared, Standing, Unsettled},
     error::{Error, Result, Stopped},
     problem::{Problem, ProblemKind},
 };
@@ -19,9 +19,9 @@ const WAIT_TICKS: u32 = 5;
 /// A failure is overdue after this many ticks without its verdict.
 const OVERDUE_TICKS: u32 = 2;
 
-pub(super) const UNDECIDED: &str = "a command has failed on this node, and awaits its verdict";
+pub(crate) const UNDECIDED: &str = "a command has failed on this node, and awaits its verdict";
 
-pub(super) fn dispute() -> Problem {
+pub(crate) fn dispute() -> Problem {
     let advice = "Start the missing members, roll back a new release, or restart a node whose memory may be corrupt. If \
         that does not help, or `apply` depends on a clock, on random numbers or on hash order, call `keep_state` or run \
         `quorate cluster keep-state` for the member whose state to keep";
@@ -29,37 +29,37 @@ pub(super) fn dispute() -> Problem {
 }
 
 /// Waits until the steps of a result are settled. Returns whether it may be shown.
-pub(super) async fn until_settled(
+pub(crate) async fn until_settled(
     raft: &runtime::Node<AnyMachine>,
-    monitor: &Monitor,
+    shared: &Shared,
     result: &Unsettled,
 ) -> bool {
     tokio::select! {
         biased;
-        holds = monitor.until(|standing| standing.count.judge(result)) => holds,
+        holds = shared.until(|standing| standing.count.judge(result)) => holds,
         _ = raft.stopped() => false,
     }
 }
 
-impl NodeShared {
+impl Confirmer {
     // ---- for callers ----
 
     /// Returns when a call gives up waiting. The first wait sets the `deadline`.
     fn doubt_deadline(&self, deadline: &mut Option<Instant>) -> Instant {
-        *deadline.get_or_insert_with(|| Instant::now() + self.policy.tick * WAIT_TICKS)
+        *deadline.get_or_insert_with(|| Instant::now() + self.node.tick * WAIT_TICKS)
     }
 
     /// Waits until a read that has met a failure or a dispute may be repeated.
-    pub(super) async fn outwait_doubt(&self, deadline: &mut Option<Instant>) -> Result<()> {
+    pub(crate) async fn outwait_doubt(&self, deadline: &mut Option<Instant>) -> Result<()> {
         let deadline = self.doubt_deadline(deadline);
-        let failures = &self.monitor.failures;
+        let failures = &self.shared.failures;
         let ended =
-            self.monitor.until(|it| (!failures.are_undecided.get() && !it.is_disputed()).then_some(()));
+            self.shared.until(|it| (!failures.are_undecided.get() && !it.is_disputed()).then_some(()));
 
         if timeout_at(deadline, ended).await.is_ok() && Instant::now() < deadline {
             return Ok(());
         }
-        Err(Error::Unavailable(if self.monitor.standing().is_disputed() {
+        Err(Error::Unavailable(if self.shared.standing().is_disputed() {
             dispute().to_string()
         } else {
             UNDECIDED.into()
@@ -67,12 +67,12 @@ impl NodeShared {
     }
 
     /// Waits until the result of a read may be shown.
-    pub(super) async fn release_read(
+    pub(crate) async fn release_read(
         &self,
         result: &Unsettled,
         deadline: &mut Option<Instant>,
     ) -> Result<()> {
-        let settled = until_settled(&self.raft, &self.monitor, result);
+        let settled = until_settled(&self.node.raft, &self.shared, result);
         let why = match timeout_at(self.doubt_deadline(deadline), settled).await {
             Ok(true) => return Ok(()),
             Ok(false) => "the read has seen a command that may have failed; try again",
@@ -83,37 +83,51 @@ impl NodeShared {
         Err(Error::Unavailable(why.into()))
     }
 
+    /// Returns the error for the caller of a step that has failed.
+    pub(crate) async fn failed_step(&self, step: Step, deadline: Instant) -> Error {
+        // A follower knows the panic's text only once it has run the step itself.
+        let _behind = timeout_at(deadline, self.node.raft.read_stale(|_| ())).await;
+        let why = self.shared.failures.explain(step);
+
+        // A voter under repair may have the fix. If it returns while a step is being failed without it, it needs another
+        // repair, so a caller that repeats the command at once must leave it a pause.
+        let has_returned = self.shared.until(|it| it.count.verdicts.aside().next().is_none().then_some(()));
+        let _still_aside = timeout_at(deadline.min(Instant::now() + self.node.tick), has_returned).await;
+
+        Error::Panicked { index: Index(step.index), why }
+    }
+
     // ---- the task ----
 
     /// Looks at the replica once per tick. Never returns.
     ///
     /// It must not wait until this node has caught up: after a restart, that may need a voter that needs this state.
-    pub(super) async fn watch_doubts(&self) {
+    pub(crate) async fn watch_doubts(&self) {
         let mut failure: Option<(Step, Instant)> = None;
         let mut counted: Option<u64> = None;
         let mut saved = 0;
         let mut last_round = Instant::now();
         loop {
             let seen = |standing: &Standing| (standing.first_undecided(), standing.count.verdicts.failed);
-            let before = seen(&self.monitor.standing());
-            let changed = self.monitor.until(|standing| (seen(standing) != before).then_some(()));
-            let _tick = timeout(self.policy.tick, changed).await;
-            let (first, failed) = seen(&self.monitor.standing());
+            let before = seen(&self.shared.standing());
+            let changed = self.shared.until(|standing| (seen(standing) != before).then_some(()));
+            let _tick = timeout(self.node.tick, changed).await;
+            let (first, failed) = seen(&self.shared.standing());
 
             failure = first.map(|step| failure.filter(|it| it.0 == step).unwrap_or((step, Instant::now())));
-            match failure.filter(|(_, since)| since.elapsed() >= self.policy.tick * OVERDUE_TICKS) {
+            match failure.filter(|(_, since)| since.elapsed() >= self.node.tick * OVERDUE_TICKS) {
                 Some((step, _)) => self.report_overdue(step).await,
-                None => self.monitor.problems.clear("verdict", ProblemKind::Stalled),
+                None => self.node.problems.clear("verdict", ProblemKind::Stalled),
             }
 
             // The metric leaves out the steps that a replay finds.
-            if self.monitor.has_caught_up.get() {
+            if self.shared.has_caught_up.get() {
                 let earlier = counted.unwrap_or(before.1);
-                self.raft.count_failed_steps(failed.saturating_sub(earlier));
+                self.node.raft.count_failed_steps(failed.saturating_sub(earlier));
                 counted = Some(failed.max(earlier));
             }
 
-            let unreproducible = self.monitor.unreproducible();
+            let unreproducible = self.shared.unreproducible();
             if unreproducible > saved && first.is_none() && self.leave_the_past().await {
                 saved = unreproducible;
             }
@@ -127,40 +141,40 @@ impl NodeShared {
 
     /// Does what takes a pass over the state, or need not be timely.
     async fn check_at_leisure(&self) {
-        if self.monitor.standing().is_disputed() {
-            error!(node = %self.raft.id(), "this node serves nothing: {}", dispute());
+        if self.shared.standing().is_disputed() {
+            error!(node = %self.node.raft.id(), "this node serves nothing: {}", dispute());
             self.report_arbitrary_hash().await;
-        } else if self.has_started.get() {
+        } else if self.node.has_started.get() {
             // An idle replica compares its state with the confirmed hash, which needs no entry.
-            self.read_slowly(|replica| replica.check_at_rest()).await;
+            self.replica.read_slowly(View::check_at_rest).await;
         }
 
         // Only a replay from before the node's snapshot would need these.
-        if let Ok(status) = self.raft.status().await
+        if let Ok(status) = self.node.raft.status().await
             && status.raft.base.index.0 > 0
         {
-            self.monitor.failures.forget_through(status.raft.base.index.0);
-            self.monitor.origin.set(None);
+            self.shared.failures.forget_through(status.raft.base.index.0);
+            self.shared.origin.set(None);
         }
     }
 
     /// Names a field whose hash differs between equal states, if there is one. Returns it.
     pub(super) async fn report_arbitrary_hash(&self) -> Option<String> {
-        let field = self.read_slowly(|replica| replica.arbitrary_field()).await??;
+        let field = self.replica.read_slowly(View::arbitrary_field).await??;
         let what = format!("equal states have different hashes, because of {field}");
         let advice = "Sort a hash map or set that is serialized as a list, or override `state_hash`";
-        self.monitor.problems.log_and_set("arbitrary", Problem::new(ProblemKind::Application, what, advice));
+        self.node.problems.log_and_set("arbitrary", Problem::new(ProblemKind::Application, what, advice));
         Some(field)
     }
 
     /// Lets a failure that stays undecided be stored, and says what its verdict waits for.
     async fn report_overdue(&self, step: Step) {
-        self.monitor.failures.set_overdue(step);
-        if !self.monitor.has_caught_up.get() {
+        self.shared.failures.set_overdue(step);
+        if !self.shared.has_caught_up.get() {
             return;
         }
 
-        let count = self.monitor.standing().count.clone();
+        let count = self.shared.standing().count.clone();
         let obstacle = count.verdicts.check_failure(step, &count.voters, &count.voters).err();
         let Step { index, position } = step;
 
@@ -170,7 +184,7 @@ impl NodeShared {
             );
             let advice = "Check that they run, and that they have caught up";
             return self
-                .monitor
+                .node
                 .problems
                 .log_and_set("verdict", Problem::new(ProblemKind::Stalled, what, advice));
         }
@@ -183,10 +197,28 @@ impl NodeShared {
             Problem::new(ProblemKind::Stalled, what, advice).skippable(format_args!("{index}.{position}"));
 
         // No other member is going to run that build.
-        if count.voters == [self.raft.id().0] {
-            let why = format!("{}; {problem}", self.monitor.failures.explain(step));
-            return self.stop_and_wait(Stopped::Incompatible { why }).await;
+        if count.voters == [self.node.raft.id().0] {
+            let why = format!("{}; {problem}", self.shared.failures.explain(step));
+            return self.node.stop_and_wait(Stopped::Incompatible { why }).await;
         }
-        self.monitor.problems.log_and_set("verdict", problem);
+        self.node.problems.log_and_set("verdict", problem);
+    }
+
+    // ---- for the status ----
+
+    /// Returns why this node's state cannot be trusted.
+    pub(crate) fn state_problem(&self) -> Option<Problem> {
+        if self.shared.is_withdrawn.get() {
+            return Some(self.repair_problem());
+        }
+        self.shared.standing().is_disputed().then(dispute)
+    }
+
+    pub(crate) fn rollback_problem(&self) -> Option<Problem> {
+        let what = "a build is being rolled back, so a node that computes another state fetches one instead of stopping";
+        let advice = "Restart the remaining nodes with the previous release. To call that off, run `quorate cluster \
+            keep-state MEMBER` without `--rollback`";
+        let is_rolling_back = self.shared.standing().count.rollback.is_some();
+        is_rolling_back.then(|| Problem::new(ProblemKind::Migration, what, advice))
     }
 }

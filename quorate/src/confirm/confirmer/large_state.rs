@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_core::NodeId;
 
-use super::shared::NodeShared;
+use super::{Confirmer, View};
 
 /// A state counts as large once its snapshot has this size. Cloning it then takes about as long as a slow commit.
 pub(super) const LARGE_STATE_BYTES: u64 = 16 << 20;
@@ -18,35 +18,35 @@ pub(super) const fn turn_length(bytes: u64) -> Duration {
     Duration::from_secs(bytes.div_ceil(BYTES_PER_SECOND).next_power_of_two())
 }
 
-impl NodeShared {
+impl Confirmer {
     /// Returns the time until this node's next turn. The followers' turns follow each other on the wall clock, so a wrong
     /// clock only lets two of them overlap.
     pub(super) fn time_until_turn(&self, length: Duration) -> Duration {
-        let count = self.monitor.standing().count.clone();
-        let leader = self.raft.leadership().borrow().leader;
+        let count = self.shared.standing().count.clone();
+        let leader = self.node.raft.leadership().borrow().leader;
         let mut followers = count.voters;
         followers.retain(|id| Some(NodeId(*id)) != leader);
         followers.sort_unstable();
 
         // No commit waits for a learner.
-        let Some(rank) = followers.iter().position(|id| *id == self.raft.id().0) else {
+        let Some(rank) = followers.iter().position(|id| *id == self.node.raft.id().0) else {
             return Duration::ZERO;
         };
         time_until_turn(self.survey.wall_time(), length, rank, followers.len())
     }
 
     fn abstains(&self) -> bool {
-        self.monitor.hashed().is_off
+        self.shared.hashed().is_off
     }
 
     /// Returns the other members whose snapshot this node may store without restoring it.
     pub(super) async fn snapshot_sources(&self) -> Vec<NodeId> {
         // A hand-written state machine has no version, so nothing shows that it can read another's snapshot.
-        if !self.kind.is_typed() {
+        if !self.node.kind.is_typed() {
             return Vec::new();
         }
 
-        let confirmed = self.monitor.standing().count.confirmed.clone();
+        let confirmed = self.shared.standing().count.confirmed.clone();
 
         // If most voters abstain, nothing shows that they have the state that this node has hashed.
         if confirmed.hash.is_none() && !self.abstains() {
@@ -55,8 +55,8 @@ impl NodeShared {
 
         // If this release could not read another's snapshot, that would only show at the next start.
         let mut sources =
-            self.read_regardless(|replica| replica.members_on_this_release()).await.unwrap_or_default();
-        sources.retain(|id| *id != self.raft.id() && confirmed.members.contains(&id.0));
+            self.replica.read_regardless(View::members_on_this_release).await.unwrap_or_default();
+        sources.retain(|id| *id != self.node.raft.id() && confirmed.members.contains(&id.0));
         sources
     }
 }

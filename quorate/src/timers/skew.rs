@@ -4,25 +4,24 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use super::shared::NodeShared;
+use super::{Control, Ticker};
 use crate::{
     error::{Error, Result},
     formation::CLOCK_TOLERANCE,
     problem::{Problem, ProblemKind},
-    replica::Control,
 };
 
-impl NodeShared {
+impl Ticker {
     /// Implements [`Status::clock_skew`](crate::Status::clock_skew).
-    pub(super) fn clock_skew(&self) -> Option<Duration> {
-        let confirmed = self.submitter.envelopes().clock.now(None)?;
-        let skew = self.monitor.stopwatch.replicated_time().saturating_sub(confirmed);
+    pub(crate) fn clock_skew(&self) -> Option<Duration> {
+        let confirmed = self.envelopes.clock.now(None)?;
+        let skew = self.stopwatch.replicated_time().saturating_sub(confirmed);
         Some(Duration::from_secs(skew.as_secs()))
     }
 
     /// Describes a condition of the clock that may need an operator.
-    pub(super) fn clock_problem(&self) -> Option<Problem> {
-        let envelopes = self.submitter.envelopes();
+    pub(crate) fn clock_problem(&self) -> Option<Problem> {
+        let envelopes = &self.envelopes;
         let problem = |what: String, advice: &str| Some(Problem::new(ProblemKind::Clock, what, advice));
 
         match self.clock_skew() {
@@ -49,10 +48,10 @@ impl NodeShared {
     }
 
     /// Implements [`Node::reset_clock`](crate::Node::reset_clock).
-    pub(super) async fn reset_clock(&self) -> Result<()> {
-        let envelopes = self.submitter.envelopes();
+    pub(crate) async fn reset_clock(&self) -> Result<()> {
+        let envelopes = &self.envelopes;
         let began = Instant::now();
-        let deadline = began + self.submitter.limits().timeout;
+        let deadline = began + self.node.submitter.timeout();
 
         if !envelopes.uses_context {
             return Err(Error::Refused("this application has no `Context`, and so no clock to reset".into()));
@@ -62,9 +61,9 @@ impl NodeShared {
         if timeout_at(deadline, envelopes.clock.until_confirmed(Some(began))).await.is_err() {
             return Err(Error::Unavailable(envelopes.clock.problem()));
         }
-        self.submitter.submit_alone(Control::ResetClock(()).into(), deadline).await?;
+        self.node.submitter.submit_alone(Control::ResetClock(()).into(), deadline).await?;
 
-        if let Err(error) = self.raft.read_stale(|_| ()).await {
+        if let Err(error) = self.node.raft.read_stale(|_| ()).await {
             return Err(Error::Unknown(format!("it is unknown whether the clock was reset: {error}")));
         }
         Ok(())

@@ -5,12 +5,13 @@ use quorate_core::{Index, NodeId};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{error, info, warn};
 
-use super::{confirmation::TICKS_PER_COMPARISON, shared::NodeShared};
+use super::{Confirmer, View, reporting::TICKS_PER_COMPARISON};
 use crate::{
-    confirm::{Cause, Departure},
+    cluster::backup::{DIVERGED, Series},
+    confirm::{Cause, Control, Departure},
+    env::backup_file::Source,
     error::Stopped,
     problem::{Problem, ProblemKind},
-    replica::Control,
 };
 
 /// A replica that departs again within this many ticks of a repair stops. Its release or its machine is at fault.
@@ -31,9 +32,9 @@ enum Fault {
     IdleDamage,
 }
 
-impl NodeShared {
+impl Confirmer {
     /// Handles each fault of the state. Never returns.
-    pub(super) async fn repair_forever(&self) {
+    pub(crate) async fn repair_forever(&self) {
         let mut repaired_at: Option<Instant> = None;
         let mut idle_attempts: u32 = 0;
 
@@ -43,12 +44,12 @@ impl NodeShared {
             let is_paused = |is_idle| {
                 pause.is_some_and(|(was_idle, until)| was_idle == is_idle && Instant::now() < until)
             };
-            let found = self.monitor.until(|standing| match standing.broken_at {
+            let found = self.shared.until(|standing| match standing.broken_at {
                 _ if standing.departure.is_some() => (!is_paused(false)).then_some(Fault::Departed),
                 Some(index) => Some(Fault::Broken(Index(index))),
                 None => {
                     let is_due =
-                        self.monitor.has_idle_damage.get() && self.has_started.get() && !is_paused(true);
+                        self.shared.has_idle_damage.get() && self.node.has_started.get() && !is_paused(true);
                     is_due.then_some(Fault::IdleDamage)
                 }
             });
@@ -63,13 +64,13 @@ impl NodeShared {
                 Some(Fault::Departed) => {
                     let began = Instant::now();
                     let is_on_probation =
-                        repaired_at.is_some_and(|at| at.elapsed() < self.policy.tick * PROBATION_TICKS);
+                        repaired_at.is_some_and(|at| at.elapsed() < self.node.tick * PROBATION_TICKS);
 
                     match self.repair(is_on_probation).await {
                         Some(Cause::Hash) => repaired_at = Some(Instant::now()),
                         // A client may repeat the command, and each repair costs a peer a snapshot.
                         Some(Cause::Failure(_) | Cause::Verdict { .. }) => {
-                            let took = began.elapsed().min(self.policy.tick * TICKS_PER_COMPARISON);
+                            let took = began.elapsed().min(self.node.tick * TICKS_PER_COMPARISON);
                             pause = Some((false, Instant::now() + took));
                         }
                         Some(Cause::Choice | Cause::Damage) | None => {}
@@ -83,8 +84,8 @@ impl NodeShared {
                     }
 
                     // The peers may be damaged too, and each attempt moves the leadership.
-                    idle_attempts = if self.monitor.has_idle_damage.get() { idle_attempts + 1 } else { 0 };
-                    let wait = self.policy.tick * idle_attempts.clamp(1, MAX_ATTEMPTS_COUNTED).pow(2);
+                    idle_attempts = if self.shared.has_idle_damage.get() { idle_attempts + 1 } else { 0 };
+                    let wait = self.node.tick * idle_attempts.clamp(1, MAX_ATTEMPTS_COUNTED).pow(2);
                     pause = Some((true, Instant::now() + wait));
                 }
             }
@@ -94,16 +95,16 @@ impl NodeShared {
     /// Takes a state in memory back to the node's own snapshot, and applies the log again.
     async fn rebuild(&self, index: Index) {
         for attempt in 1.. {
-            let Err(error) = self.raft.rebuild_state(self.monitor.origin.get()).await else { return };
-            warn!(node = %self.raft.id(), %error, "cannot undo a failed step");
+            let Err(error) = self.node.raft.rebuild_state(self.shared.origin.get()).await else { return };
+            warn!(node = %self.node.raft.id(), %error, "cannot undo a failed step");
             if attempt == REBUILD_ATTEMPTS {
                 let why = format!("{error}. Start the node again");
-                return self.stop_and_wait(Stopped::NotUndone { index, why }).await;
+                return self.node.stop_and_wait(Stopped::NotUndone { index, why }).await;
             }
 
             // The leader may have sent a snapshot meanwhile.
-            sleep(self.policy.tick).await;
-            if self.monitor.standing().broken_at != Some(index.0) || self.monitor.is_withdrawn.get() {
+            sleep(self.node.tick).await;
+            if self.shared.standing().broken_at != Some(index.0) || self.shared.is_withdrawn.get() {
                 return;
             }
         }
@@ -113,18 +114,18 @@ impl NodeShared {
     async fn repair(&self, is_on_probation: bool) -> Option<Cause> {
         // A later entry may have chosen another state, or the leader may be sending a snapshot.
         self.until_caught_up_or_stuck().await;
-        let departure = self.monitor.standing().departure?;
-        let is_rolling_back = self.monitor.standing().is_rolling_back;
-        let node = self.raft.id();
+        let departure = self.shared.standing().departure?;
+        let is_rolling_back = self.shared.standing().is_rolling_back;
+        let node = self.node.raft.id();
         let index = Index(departure.index);
 
         // A step that has failed may have left no state to look at.
         let part = if departure.cause == Cause::Hash { self.report_arbitrary_hash().await } else { None };
         if let Some(reason) = self.reason_to_stop(departure, is_on_probation, part) {
-            return self.stop_and_wait(reason).await;
+            return self.node.stop_and_wait(reason).await;
         }
-        if self.read_slowly(|replica| replica.takes_snapshots()).await == Some(false) {
-            return self.stop_and_wait(Stopped::Diverged { node, index }).await;
+        if self.replica.read_slowly(View::takes_snapshots).await == Some(false) {
+            return self.node.stop_and_wait(Stopped::Diverged { node, index }).await;
         }
 
         if departure.cause != Cause::Damage {
@@ -143,20 +144,20 @@ impl NodeShared {
     async fn fetch_intact_state(&self) {
         self.move_past_own_snapshot().await;
 
-        let confirmed = Index(self.monitor.standing().confirmed());
-        if let Err(error) = self.raft.replace_state(self.sources(), confirmed).await {
-            warn!(node = %self.raft.id(), %error, "no peer has sent a state to replace the damaged one");
+        let confirmed = Index(self.shared.standing().confirmed());
+        if let Err(error) = self.node.raft.replace_state(self.sources(), confirmed).await {
+            warn!(node = %self.node.raft.id(), %error, "no peer has sent a state to replace the damaged one");
         }
     }
 
     async fn until_caught_up_or_stuck(&self) {
         loop {
-            let applied = self.raft.progress().borrow().applied;
+            let applied = self.node.raft.progress().borrow().applied;
             let has_caught_up =
-                timeout(self.policy.tick * TICKS_PER_COMPARISON, self.until_caught_up()).await.is_ok();
+                timeout(self.node.tick * TICKS_PER_COMPARISON, self.until_caught_up()).await.is_ok();
 
             // The other members may run the same release, and have stopped already.
-            if has_caught_up || self.raft.progress().borrow().applied == applied {
+            if has_caught_up || self.node.raft.progress().borrow().applied == applied {
                 return;
             }
         }
@@ -169,10 +170,10 @@ impl NodeShared {
         is_on_probation: bool,
         part: Option<String>,
     ) -> Option<Stopped> {
-        let is_alone = self.monitor.standing().count.voters == [self.raft.id().0];
+        let is_alone = self.shared.standing().count.voters == [self.node.raft.id().0];
 
         // A peer's snapshot would hide a changed `apply`, so a bad release would spread.
-        let is_release_wrong = !self.has_started.get() && !departure.is_inherited;
+        let is_release_wrong = !self.node.has_started.get() && !departure.is_inherited;
         let is_suspect = is_release_wrong || is_on_probation;
 
         // An overruled replica fetches a state however often that happens, unless it is starting and its failure
@@ -182,22 +183,22 @@ impl NodeShared {
             Cause::Failure(_) => !is_release_wrong,
             Cause::Choice | Cause::Verdict { .. } | Cause::Damage => true,
         };
-        let may_fetch = self.monitor.standing().is_rolling_back || is_cause_excused || !is_suspect;
+        let may_fetch = self.shared.standing().is_rolling_back || is_cause_excused || !is_suspect;
         if may_fetch && !is_alone {
             return None;
         }
 
         if let Cause::Failure(step) | Cause::Verdict { step, .. } = departure.cause {
-            return Some(self.monitor.failures.applied_elsewhere(step));
+            return Some(self.shared.failures.applied_elsewhere(step));
         }
 
         let index = Index(departure.index);
         let is_replaying_own_log = self.has_run_before && departure.is_in_replay;
         let is_own_past = is_alone || is_replaying_own_log;
-        if !self.has_started.get() && is_own_past {
+        if !self.node.has_started.get() && is_own_past {
             Some(Stopped::StateChanged { index: Some(index), part })
         } else {
-            Some(Stopped::Diverged { node: self.raft.id(), index })
+            Some(Stopped::Diverged { node: self.node.raft.id(), index })
         }
     }
 
@@ -208,18 +209,18 @@ impl NodeShared {
 
             let sources = self.sources();
             if let Some(successor) = sources.get(attempt as usize % sources.len().max(1)) {
-                let _repeated = self.raft.transfer_leadership(Some(*successor)).await;
+                let _repeated = self.node.raft.transfer_leadership(Some(*successor)).await;
             }
 
             // The successor may have departed too, and hand it back.
-            sleep(self.policy.tick * attempt.min(TICKS_PER_COMPARISON)).await;
+            sleep(self.node.tick * attempt.min(TICKS_PER_COMPARISON)).await;
         }
     }
 
     async fn until_leading(&self) {
         loop {
-            let changed = self.raft.leader_changed();
-            if self.term_as_leader().is_some() {
+            let changed = self.node.raft.leader_changed();
+            if self.node.term_as_leader().is_some() {
                 return;
             }
             changed.await;
@@ -228,18 +229,18 @@ impl NodeShared {
 
     /// Returns once the state has been replaced, by a repair or by the leader's snapshot.
     async fn replace_state(&self, departure: Departure) {
-        let node = self.raft.id();
-        let mut restores = self.monitor.standing().restores;
+        let node = self.node.raft.id();
+        let mut restores = self.shared.standing().restores;
         if !departure.cause.is_outcome() {
             self.set_state_aside(departure.index).await;
         }
-        if self.monitor.standing().departure.is_some_and(|departure| departure.may_rebuild) {
+        if self.shared.standing().departure.is_some_and(|departure| departure.may_rebuild) {
             self.rebuild_from_own_log().await;
-            restores = self.monitor.standing().restores;
+            restores = self.shared.standing().restores;
         }
 
         for attempt in 1_u32.. {
-            let current = self.monitor.standing().clone();
+            let current = self.shared.standing().clone();
             let is_restored = current.restores != restores;
             let Some(Departure { index, .. }) = current.departure.filter(|_| !is_restored) else {
                 info!(%node, "this node's state was replaced by the confirmed one");
@@ -247,30 +248,30 @@ impl NodeShared {
             };
 
             self.move_past_own_snapshot().await;
-            let fetched = self.raft.replace_state(self.sources(), Index(index)).await;
+            let fetched = self.node.raft.replace_state(self.sources(), Index(index)).await;
             let Err(error) = fetched else {
                 // The snapshot may have no effect, and for a reason that lasts. So the next attempt waits.
-                let restored = self.monitor.until(|standing| (standing.restores != restores).then_some(()));
-                let pause = self.policy.tick / 10 * attempt.min(MAX_ATTEMPTS_COUNTED).pow(2);
+                let restored = self.shared.until(|standing| (standing.restores != restores).then_some(()));
+                let pause = self.node.tick / 10 * attempt.min(MAX_ATTEMPTS_COUNTED).pow(2);
                 let _retries = timeout(pause, restored).await;
                 continue;
             };
             warn!(%node, %error, "{}", self.repair_problem());
 
             let changed =
-                self.monitor.until(|standing| (standing.departure != current.departure).then_some(()));
-            let _retries = timeout(self.policy.tick * attempt.min(TICKS_PER_COMPARISON), changed).await;
+                self.shared.until(|standing| (standing.departure != current.departure).then_some(()));
+            let _retries = timeout(self.node.tick * attempt.min(TICKS_PER_COMPARISON), changed).await;
         }
     }
 
     /// Undoes a corruption of the memory without a peer. If the result departs too, the node stands aside.
     async fn rebuild_from_own_log(&self) {
         self.move_past_own_snapshot().await;
-        if let Err(error) = self.raft.rebuild_state(self.monitor.origin.get()).await {
-            warn!(node = %self.raft.id(), %error, "cannot apply the log again");
+        if let Err(error) = self.node.raft.rebuild_state(self.shared.origin.get()).await {
+            warn!(node = %self.node.raft.id(), %error, "cannot apply the log again");
         }
 
-        self.monitor.update_standing(|standing| {
+        self.shared.update_standing(|standing| {
             standing.departure.iter_mut().for_each(|departure| departure.may_rebuild = false);
         });
     }
@@ -278,17 +279,21 @@ impl NodeShared {
     /// Appends an entry if the log ends at this node's snapshot. The store takes only a newer snapshot, and no peer
     /// would have one.
     async fn move_past_own_snapshot(&self) {
-        let ends_at_snapshot =
-            self.raft.status().await.is_ok_and(|status| status.raft.snapshot.index >= status.raft.commit);
+        let ends_at_snapshot = self
+            .node
+            .raft
+            .status()
+            .await
+            .is_ok_and(|status| status.raft.snapshot.index >= status.raft.commit);
         if ends_at_snapshot {
-            let _repeated = self.raft.propose(Control::Compare(())).await;
-            let _until_applied = self.raft.read(|_| ()).await;
+            let _repeated = self.node.raft.propose(Control::Compare(())).await;
+            let _until_applied = self.node.raft.read(|_| ()).await;
         }
     }
 
     /// Returns the other members that have had the confirmed state.
     fn sources(&self) -> Vec<NodeId> {
-        let standing = self.monitor.standing();
+        let standing = self.shared.standing();
         let mut members = standing.count.confirmed.members.clone();
 
         // The witness comes first: it has the outcome that the verdict has given the step.
@@ -297,12 +302,12 @@ impl NodeShared {
             members.insert(0, witness);
         }
 
-        members.into_iter().map(NodeId).filter(|member| *member != self.raft.id()).collect()
+        members.into_iter().map(NodeId).filter(|member| *member != self.node.raft.id()).collect()
     }
 
     pub(super) fn repair_problem(&self) -> Problem {
         let sources: Vec<_> = self.sources().iter().map(ToString::to_string).collect();
-        if self.monitor.is_damaged.get() {
+        if self.shared.is_damaged.get() {
             let what = format!(
                 "this node's state is damaged, and it waits for a snapshot from one of the nodes [{}]",
                 sources.join(", ")
@@ -322,11 +327,25 @@ impl NodeShared {
 
     /// Takes a snapshot and drops the log, so that no start has to reproduce the entries so far. Returns whether it could.
     pub(super) async fn leave_the_past(&self) -> bool {
-        self.guard.drop_log_through(self.raft.progress().borrow().applied);
-        let saved = self.raft.snapshot().await;
+        self.guard.drop_log_through(self.node.raft.progress().borrow().applied);
+        let saved = self.node.raft.snapshot().await;
         if let Err(error) = &saved {
-            warn!(node = %self.raft.id(), %error, "cannot save this node's state, so its next start may fail");
+            warn!(node = %self.node.raft.id(), %error, "cannot save this node's state, so its next start may fail");
         }
         saved.is_ok()
+    }
+
+    /// Saves a state that is about to be replaced, for the operator to examine.
+    async fn set_state_aside(&self, index: u64) {
+        // Saving a state on disk would need a checkpoint of it, and take as long as the repair.
+        let Some(dir) = self.node.dir.clone().filter(|_| !self.node.kind.is_on_disk()) else { return };
+
+        let series = Series { dir, prefix: DIVERGED.into(), keep: 1 };
+        let save = async {
+            self.node.operations.save_in(series, index, self.node.operations.freeze(Source::Own).await?).await
+        };
+        if let Err(error) = save.await {
+            warn!(node = %self.node.raft.id(), %error, "cannot save this node's state before it is replaced");
+        }
     }
 }

@@ -5,22 +5,22 @@ use std::{future::pending, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use super::shared::{NodeShared, POLL};
+use super::Confirmer;
 use crate::{
-    confirm::{Duty, Leader, Peers},
-    replica::{Announcement, Control, SetHold},
+    confirm::{Announcement, Control, Duty, Leader, Peers, SetHold},
+    task::POLL,
 };
 
 /// While the leader waits for something, it looks this often in each tick.
 const LOOKS_PER_TICK: u32 = 4;
 
-impl NodeShared {
+impl Confirmer {
     /// Never returns.
-    pub(super) async fn lead_forever(&self) {
+    pub(crate) async fn lead_forever(&self) {
         loop {
-            let changed = self.raft.leader_changed();
+            let changed = self.node.raft.leader_changed();
             let lead = async {
-                match self.term_as_leader() {
+                match self.node.term_as_leader() {
                     Some(term) => self.lead(term.0).await,
                     None => pending().await,
                 }
@@ -35,33 +35,33 @@ impl NodeShared {
     }
 
     async fn lead(&self, term: u64) {
-        let tick = self.policy.tick;
+        let tick = self.node.tick;
         let look = tick / LOOKS_PER_TICK;
-        let build = self.kind.is_typed().then_some(self.policy.build);
-        let mut leader = Leader::new(self.raft.id().0, term, build, tick, Instant::now());
+        let build = self.node.kind.is_typed().then_some(self.node.build);
+        let mut leader = Leader::new(self.node.raft.id().0, term, build, tick, Instant::now());
 
         let mut peers = Peers::default();
         let mut peers_at: Option<Instant> = None;
         let mut last_duty = None;
         loop {
-            let changed = self.monitor.standing_changed();
-            let is_waiting = leader.is_waiting(&self.monitor.standing());
+            let changed = self.shared.standing_changed();
+            let is_waiting = leader.is_waiting(&self.shared.standing());
 
             // A voter that has just returned may be able to apply a step that has failed here.
-            let has_failure = self.monitor.standing().first_undecided().is_some();
+            let has_failure = self.shared.standing().first_undecided().is_some();
             if !is_waiting {
                 (peers, peers_at) = (Peers::default(), None);
             } else if has_failure || peers_at.is_none_or(|at| at.elapsed() >= look) {
                 (peers, peers_at) = (self.peers().await, Some(Instant::now()));
             }
 
-            let pace = (self.monitor.changed_at(), self.check_interval());
-            let duty = leader.next_duty(&self.monitor.standing(), &peers, pace, Instant::now());
+            let pace = (self.shared.changed_at(), self.check_interval());
+            let duty = leader.next_duty(&self.shared.standing(), &peers, pace, Instant::now());
             match &duty {
                 // The last entry has had no effect, so another at once would have none either.
                 Some(_) if duty == last_duty && duty != Some(Duty::Compare) => sleep(look).await,
                 Some(duty) => {
-                    let is_refused = self.raft.propose(self.entry_for(duty.clone())).await.is_err();
+                    let is_refused = self.node.raft.propose(self.entry_for(duty.clone())).await.is_err();
                     if is_refused {
                         sleep(POLL).await;
                         continue;
@@ -78,7 +78,7 @@ impl NodeShared {
     }
 
     fn entry_for(&self, duty: Duty) -> Control {
-        let node = self.raft.id().0;
+        let node = self.node.raft.id().0;
         match duty {
             Duty::Settle(verdict) => Control::Verdict(verdict),
             Duty::Compare => Control::Compare(()),
@@ -90,19 +90,19 @@ impl NodeShared {
                 Control::end_hold(index)
             }
             Duty::KeepOwnState => {
-                let rollback = self.monitor.standing().count.rollback;
+                let rollback = self.shared.standing().count.rollback;
                 Control::Hold(SetHold { node, keeps_state: true, rollback, ..SetHold::default() })
             }
         }
     }
 
     async fn peers(&self) -> Peers {
-        let Ok(status) = self.raft.status().await else { return Peers::default() };
+        let Ok(status) = self.node.raft.status().await else { return Peers::default() };
         let others = || status.raft.peers.iter().filter(|peer| peer.id != status.raft.id);
         let Some(latest) = others().map(|peer| peer.heard).max() else { return Peers::default() };
 
         let silent =
-            others().filter(|peer| Duration::from_micros(latest.since(peer.heard)) >= self.policy.tick);
+            others().filter(|peer| Duration::from_micros(latest.since(peer.heard)) >= self.node.tick);
         let absent = others().filter(|peer| !status.answering.contains(&peer.id));
         Peers {
             silent: silent.map(|peer| peer.id.0).collect(),

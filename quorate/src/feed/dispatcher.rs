@@ -9,6 +9,8 @@ use std::{
     time::Duration,
 };
 
+use metrics::Gauge;
+use quorate_core::NodeId;
 use quorate_runtime_tokio::BoxFuture;
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc},
@@ -17,16 +19,12 @@ use tokio::{
 };
 use tracing::warn;
 
-use super::Options;
+use super::{Extent, delivery::Options};
 use crate::{
     env::BoxedFuture,
     error::{Error, Result},
-    feed::Extent,
-    node::{
-        gauges::{self, GaugeShare},
-        shared::NodeShared,
-    },
     problem::{Problem, ProblemKind, catch_task},
+    task::{GAUGE_INTERVAL, NodeContext, register_gauge},
 };
 
 /// The most ids in one command. No more delivered items wait for the next one, which limits what a new leader repeats.
@@ -39,13 +37,13 @@ const REPORTED_FAILURES: u32 = 3;
 const LOG_PAUSE: Duration = Duration::from_secs(10);
 
 /// An attempt that has not begun.
-pub(super) struct Attempt {
-    pub(super) id: u64,
-    pub(super) run: BoxFuture<Result<(), String>>,
+pub(crate) struct Attempt {
+    pub(crate) id: u64,
+    pub(crate) run: BoxFuture<Result<(), String>>,
 }
 
 /// An outbox, without the application's types.
-pub(super) trait Source: Send + Sync {
+pub(crate) trait Source: Send + Sync {
     /// Waits until there are items from `first_id` on, and returns the first `limit`.
     fn wait_for_items(&self, first_id: u64, limit: usize) -> BoxedFuture<'_, Result<Vec<Attempt>>>;
 
@@ -64,9 +62,9 @@ struct Retry {
     failures: u32,
 }
 
-struct Courier {
+struct Dispatcher {
     source: Box<dyn Source>,
-    node: Arc<NodeShared>,
+    node: Arc<NodeContext>,
     options: Options,
     /// One for each attempt that may run. It is fair, so first attempts and retries take turns.
     slots: Arc<Semaphore>,
@@ -79,13 +77,13 @@ struct Courier {
 }
 
 /// Returns only if it must begin again. Dropping it cancels the running attempts.
-pub(super) fn run(
+pub(crate) fn dispatch(
     source: Box<dyn Source>,
-    node: Arc<NodeShared>,
+    node: Arc<NodeContext>,
     options: Options,
 ) -> BoxFuture<Result<(), String>> {
     let (delivered, to_remove) = mpsc::channel(MAX_REMOVALS);
-    let courier = Arc::new(Courier {
+    let dispatcher = Arc::new(Dispatcher {
         source,
         node,
         options,
@@ -98,25 +96,25 @@ pub(super) fn run(
     });
 
     Box::pin(async move {
-        let extent = courier.until_ok("read", || courier.source.wait_for_other_extent(None)).await;
+        let extent = dispatcher.until_ok("read", || dispatcher.source.wait_for_other_extent(None)).await;
         let work = async {
             tokio::join!(
-                courier.send_new(extent.last_id + 1),
-                courier.send_inherited(extent.last_id),
-                courier.send_retries(),
-                courier.remove_delivered(to_remove)
+                dispatcher.send_new(extent.last_id + 1),
+                dispatcher.send_inherited(extent.last_id),
+                dispatcher.send_retries(),
+                dispatcher.remove_delivered(to_remove)
             );
         };
 
         tokio::select! {
             biased;
-            why = courier.watch(extent) => Err(why),
+            why = dispatcher.watch(extent) => Err(why),
             () = work => Ok(()),
         }
     })
 }
 
-impl Courier {
+impl Dispatcher {
     async fn send_new(self: &Arc<Self>, mut next_id: u64) {
         let mut attempts = JoinSet::new();
         loop {
@@ -248,7 +246,7 @@ impl Courier {
         let mut share = GaugeShare::of_outbox(self.node.raft.id());
         loop {
             share.set(known.len);
-            sleep(gauges::INTERVAL).await;
+            sleep(GAUGE_INTERVAL).await;
 
             let next = self.until_ok("read", || self.source.wait_for_other_extent(Some(known))).await;
             let is_replaced = next.last_id < known.last_id;
@@ -278,7 +276,7 @@ impl Courier {
                 self.report("access", what, "Deliveries wait meanwhile. Correct the release");
             }
 
-            sleep(self.node.policy.tick).await;
+            sleep(self.node.tick).await;
         }
     }
 
@@ -291,7 +289,7 @@ impl Courier {
     }
 
     fn report(&self, source: &'static str, what: String, advice: &str) {
-        self.node.monitor.problems.note(source, Problem::new(ProblemKind::Task, what, advice));
+        self.node.problems.note(source, Problem::new(ProblemKind::Task, what, advice));
     }
 
     fn retries(&self) -> MutexGuard<'_, BTreeSet<Retry>> {
@@ -307,4 +305,32 @@ async fn acquire(slots: &Arc<Semaphore>) -> OwnedSemaphorePermit {
 fn spawn(tasks: &mut JoinSet<()>, task: impl Future<Output = ()> + Send + 'static) {
     while tasks.try_join_next().is_some() {}
     tasks.spawn(task);
+}
+
+/// What one outbox adds to the gauge of all, until it is dropped.
+struct GaugeShare {
+    gauge: Gauge,
+    value: u64,
+}
+
+impl GaugeShare {
+    fn of_outbox(node: NodeId) -> Self {
+        let gauge = register_gauge(
+            "quorate_app_outbox_items",
+            "Items in the outboxes that this node delivers.",
+            node,
+        );
+        Self { gauge, value: 0 }
+    }
+
+    fn set(&mut self, value: u64) {
+        self.gauge.increment(value as f64 - self.value as f64);
+        self.value = value;
+    }
+}
+
+impl Drop for GaugeShare {
+    fn drop(&mut self) {
+        self.set(0);
+    }
 }
