@@ -140,10 +140,10 @@ class Simulator:
 
     def cargo(self, mutants: Sequence[Mutant]) -> list[str]:
         used = {mutant.header.get(key) for mutant in mutants for key in ("stack", "workload")}
-        embed = {"formation", "upgrade", "learner", "divergence", "restore", "timelines", "rollback", "lasting"}
-        embed |= {"service", "tables", "archive"}
-        needs = {"real": {"real"}, "coord": {"coord", "leases", "messaging"}, "embed": embed}
-        needs["server"] = {"server"}
+        needs = {"real": {"real"}, "coord": {"coord", "leases", "messaging"}, "server": {"server"}}
+        # Every other workload that a mutant names runs nodes of the `quorate` crate.
+        named = {mutant.header["workload"] for mutant in mutants if "workload" in mutant.header}
+        needs["workloads"] = named - needs["coord"]
         features = ",".join(feature for feature, values in needs.items() if used & values)
         return ["build", "--release", "-p", "quorate-sim", "--no-default-features", "--features", features]
 

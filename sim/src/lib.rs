@@ -19,7 +19,6 @@ mod cluster;
 mod engine;
 #[doc(alias = "replay", alias = "recording")]
 pub mod flight;
-#[cfg(feature = "real")]
 mod real;
 mod report;
 mod rng;
@@ -65,7 +64,7 @@ pub struct Options {
     /// Kinds of faults to disable.
     #[serde(default)]
     pub without: Vec<Without>,
-    /// The workload, one of [`workload::Service::NAMES`]. Drawn from the seed if `None`.
+    /// The workload, one of [`workload::Service::NAMES`] or [`Stack::REAL_ONLY_WORKLOADS`]. Drawn from the seed if `None`.
     #[serde(default)]
     pub workload: Option<String>,
     /// Fault rates that override those drawn from the seed.

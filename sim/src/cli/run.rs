@@ -15,23 +15,6 @@ use quorate_sim::{
 
 use super::{clock, code, progress_bar, silence_panics, write_page, write_schedule};
 
-/// The workloads that run nodes of the `quorate` crate.
-const EMBED_WORKLOADS: &[&str] = &[
-    "formation",
-    "upgrade",
-    "learner",
-    "divergence",
-    "restore",
-    "timelines",
-    "rollback",
-    "lasting",
-    "service",
-    "timers",
-    "tables",
-    "archive",
-    "server",
-];
-
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Range of seeds to run, excluding B. With --for, only A is used
@@ -53,7 +36,7 @@ pub(crate) struct Args {
     #[arg(long, value_enum, value_delimiter = ',')]
     without: Vec<Without>,
     /// Workload to run on the nodes [default: drawn from the seed]
-    #[arg(long, value_parser = clap::builder::PossibleValuesParser::new([Service::NAMES, EMBED_WORKLOADS].concat()))]
+    #[arg(long, value_parser = clap::builder::PossibleValuesParser::new([Service::NAMES, Stack::REAL_ONLY_WORKLOADS].concat()))]
     workload: Option<String>,
     /// Initial number of nodes, 1 to 9 [default: drawn from the seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]

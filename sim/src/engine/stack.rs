@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use crate::{
-    Faults, Options, Profile, Report, Summary, Trace, Violation, engine::runner::run_seeds_with,
+    Faults, Options, Profile, Report, Summary, Trace, Violation, engine::runner::run_seeds_with, real::table,
     run_observed, workload::custom::Custom,
 };
 
@@ -24,42 +24,27 @@ pub enum Stack {
 pub struct Unsupported(&'static str);
 
 impl Stack {
+    /// The workloads that run nodes of the `quorate` crate, and so need [`Stack::Real`]. They also need the feature
+    /// `workloads`, and `server` needs the feature of that name.
+    pub const REAL_ONLY_WORKLOADS: &[&str] = table::NAMES;
+
     /// Checks that this stack can run with `options`.
     ///
     /// # Errors
     /// Names the first option that it does not support.
     pub fn check(self, options: &Options) -> Result<(), Unsupported> {
-        let formation = matches!(
-            options.workload.as_deref(),
-            Some(
-                "formation"
-                    | "upgrade"
-                    | "learner"
-                    | "divergence"
-                    | "lasting"
-                    | "restore"
-                    | "timelines"
-                    | "rollback"
-                    | "service"
-                    | "timers"
-                    | "tables"
-                    | "archive"
-                    | "server"
-            )
-        );
-        let why = if self == Self::Model && formation {
+        let workload = options.workload.as_deref().unwrap_or_default();
+        let why = if self == Self::Model && Self::REAL_ONLY_WORKLOADS.contains(&workload) {
             "is the only one with this workload; add --stack real"
         } else if self == Self::Model {
             return Ok(());
-        } else if options.workload.as_deref() == Some("server") && !cfg!(feature = "server") {
-            "has no server workload in this build; enable the feature `server` of quorate-sim"
-        } else if formation && !cfg!(feature = "embed") {
-            "lacks this workload in this build; enable the feature `embed` of quorate-sim"
+        } else if let Some(why) = table::missing_feature(workload) {
+            why
         } else if !cfg!(feature = "real") {
             "is not in this build; enable the feature `real` of quorate-sim"
         } else if matches!(options.profile, Profile::Drift | Profile::Lies | Profile::Stale) {
             "injects only faults that quorate survives; run the profiles drift, lies and stale on the model stack"
-        } else if matches!(options.workload.as_deref(), Some("leases" | "messaging")) {
+        } else if matches!(workload, "leases" | "messaging") {
             "has no leases or messaging workload; run it on the model stack"
         } else if options.faults != Faults::default() || !options.planned.is_empty() {
             "has no fault rates or scripted faults; choose a profile, or use the model stack"

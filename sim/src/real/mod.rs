@@ -1,47 +1,68 @@
-//! The real stack: runs `quorate-runtime-tokio` hosts on `RedbStore`s in virtual time, from one seed.
+//! The real stack: runs the tokio runtime and `RedbStore` in virtual time, from one seed.
 //!
-//! [`env`] simulates what surrounds the product: servers, disks, the network and faults. It knows nothing of
-//! groups or clients. [`scenario`] runs a cluster there, with clients, an operator and the checks. With the feature
-//! `embed`, `formation` runs nodes of the `quorate` crate, which manage their own membership.
+//! [`env`] simulates the machines, and the [`harness`] runs processes on them, through a phase of faults and a recovery.
+//! Two kinds of cluster run on it: [`runtime`] has bare hosts with a `StateMachine`, and `nodes` has nodes of the `quorate`
+//! crate. Both report to the [`checks`].
+//!
+//! `user` is the API with which users simulate their service on such nodes. Our own `workloads` test the library, and are
+//! compiled only with the feature of that name. [`table`] lists them.
 //!
 //! Everything runs on one thread, as tasks of a tokio runtime whose clock is paused. To keep runs reproducible,
 //! every `select!` is `biased`, and tasks wait on a [`Flag`](env::Flag) instead of a `watch` channel, which wakes
 //! them in random order.
 
+#![cfg_attr(
+    all(feature = "real", not(feature = "workloads")),
+    expect(
+        dead_code,
+        reason = "the lower layers have a few faults and queries that only our own workloads use"
+    )
+)]
+
+// A module imports only from those in later paragraphs, which `.ci/layers` checks.
+pub(crate) mod table;
+
+#[cfg(feature = "workloads")]
+mod workloads;
+
+#[cfg(feature = "embed")]
+mod user;
+
+#[cfg(feature = "embed")]
+mod nodes;
+#[cfg(feature = "real")]
+mod runtime;
+
+#[cfg(feature = "real")]
+mod checks;
+
+#[cfg(feature = "real")]
+mod harness;
+
+#[cfg(feature = "real")]
 mod env;
-#[cfg(feature = "embed")]
-mod formation;
-mod scenario;
 
+#[cfg(feature = "embed")]
+pub use user::{AppBuilder, outside};
+#[cfg(feature = "embed")]
+pub(crate) use user::{Application, Settings as AppSettings};
 #[cfg(feature = "server")]
-pub use formation::server::check_servers;
-#[cfg(feature = "embed")]
-pub use formation::service::{AppBuilder, outside};
-#[cfg(feature = "embed")]
-pub(crate) use formation::service::{Application, Settings as AppSettings};
-
-use crate::{Options, Report, Trace, Violation, workload::custom::Custom};
+pub use workloads::server::check_servers;
 
 /// Runs a seed. The caller has [checked](crate::Stack::check) the options.
-pub(crate) fn run(options: &Options, custom: &Custom, trace: Trace) -> (Result<Report, Violation>, Trace) {
+#[cfg(feature = "real")]
+pub(crate) fn run(
+    options: &crate::Options,
+    custom: &crate::workload::custom::Custom,
+    trace: crate::Trace,
+) -> env::Traced {
     #[cfg(feature = "embed")]
-    match (&custom.application, options.workload.as_deref()) {
-        (Some(application), _) => return formation::service::run(options, trace, |_| application.clone()),
-        (None, Some("service" | "timers" | "tables")) => {
-            return formation::service::run(options, trace, |run| formation::service::workload(run, options));
-        }
-        #[cfg(feature = "server")]
-        (None, Some("server")) => return formation::server::run(options, trace),
-        (
-            None,
-            Some(
-                "formation" | "upgrade" | "learner" | "divergence" | "restore" | "rollback" | "lasting"
-                | "timelines" | "archive",
-            ),
-        ) => {
-            return formation::run(options, trace);
-        }
-        (None, _) => {}
+    if let Some(application) = &custom.application {
+        return user::run(options, trace, |_| application.clone());
     }
-    env::Run::simulate(options.seed, trace, |run| scenario::play(run, options.clone(), custom.clone()))
+    #[cfg(feature = "workloads")]
+    if let Some(run) = options.workload.as_deref().and_then(table::find) {
+        return run(options, trace);
+    }
+    runtime::run(options, custom, trace)
 }

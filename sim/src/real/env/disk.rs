@@ -52,7 +52,6 @@ impl Drive {
     }
 
     /// Lets `change` work on the contents, durably and without faults. No process may be running.
-    #[cfg(feature = "embed")]
     pub(crate) fn edit<T>(&self, change: impl FnOnce(Mount) -> T) -> T {
         let disk = self.copy();
         let changed = change(Mount { disk: disk.clone(), process: Arc::default(), run: self.run.clone() });

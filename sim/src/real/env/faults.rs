@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use super::{Exit, Network, Run, Server, disk::Change, network::Weather, process::Fuse};
 use crate::{
-    Count, Profile, Without,
+    Count, Options, Profile, Without,
     rng::{Purpose, Rng},
 };
 
-/// A kind of fault that needs no operator. The scenario restarts processes that end.
+/// A kind of fault that needs no operator. The harness restarts processes that end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fault {
     /// Cuts a server, or a random set of servers, off from the rest.
@@ -60,6 +60,17 @@ impl Fault {
         let network = network.into_iter().filter(|_| !matches!(profile, Profile::Calm | Profile::Disk));
         let disk = disk.into_iter().filter(|_| !matches!(profile, Profile::Calm | Profile::Network));
         network.chain(disk).filter(|(_, kind)| !without.contains(kind)).map(|(fault, _)| fault).collect()
+    }
+
+    /// Draws the faults of one run. Each is listed at most once, but partitions and crashes up to `most` times.
+    pub(crate) fn draw_mix(options: &Options, most: usize, rng: &mut Rng) -> Vec<Self> {
+        let mut faults = Vec::new();
+        for fault in Self::allowed(options.profile, &options.without) {
+            let most =
+                if matches!(fault, Self::Partition | Self::Crash | Self::TornWrite) { most } else { 1 };
+            faults.extend(std::iter::repeat_n(fault, rng.index(most + 1)));
+        }
+        faults
     }
 }
 

@@ -59,7 +59,6 @@ impl Process {
     }
 
     /// Returns how a fault has ended the process, if one has.
-    #[cfg(feature = "embed")]
     pub(crate) fn exit(&self) -> Option<Exit> {
         self.exit.get().copied()
     }

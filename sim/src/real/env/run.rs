@@ -29,6 +29,9 @@ use crate::{
     rng::{Purpose, Rng, mix},
 };
 
+/// The result of a run, with its trace.
+pub(crate) type Traced = (Result<Report, Violation>, Trace);
+
 /// One run of a seed.
 pub(crate) struct Run {
     pub(crate) seed: u64,
@@ -51,28 +54,13 @@ struct State {
 }
 
 impl Run {
-    /// Runs `scenario` on a new runtime until it ends or a check fails.
-    pub(crate) fn simulate<F: Future<Output = ()> + Send + 'static>(
-        seed: u64,
-        trace: Trace,
-        scenario: impl FnOnce(Arc<Self>) -> F,
-    ) -> (Result<Report, Violation>, Trace) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-        Self::on(
-            &runtime.expect("a runtime without threads or I/O needs no resources"),
-            seed,
-            trace,
-            scenario,
-        )
-    }
-
-    /// Like [`Run::simulate`], on any runtime.
+    /// Runs `workload` on `runtime` until it ends or a check fails.
     pub(crate) fn on<F: Future<Output = ()> + Send + 'static>(
         runtime: &tokio::runtime::Runtime,
         seed: u64,
         trace: Trace,
-        scenario: impl FnOnce(Arc<Self>) -> F,
-    ) -> (Result<Report, Violation>, Trace) {
+        workload: impl FnOnce(Arc<Self>) -> F,
+    ) -> Traced {
         runtime.block_on(async {
             let state = Mutex::new(State {
                 trace,
@@ -85,9 +73,9 @@ impl Run {
             });
             let (calm, over) = (Flag::default(), Flag::default());
             let run = Arc::new(Self { seed, calm, start: Instant::now(), over, state });
-            let (scenario, finished) = (scenario(run.clone()), run.clone());
+            let (workload, finished) = (workload(run.clone()), run.clone());
             run.spawn(async move {
-                scenario.await;
+                workload.await;
                 finished.over.set();
             });
             run.over.wait().await;
@@ -104,19 +92,16 @@ impl Run {
     }
 
     /// Returns the µs that jumps have left out.
-    #[cfg(feature = "embed")]
     pub(crate) fn skipped(&self) -> u64 {
         lock(&self.state).skipped
     }
 
     /// Moves all clocks ahead, as if every machine had been suspended meanwhile.
-    #[cfg(feature = "embed")]
     pub(crate) async fn jump(&self, length: Duration) {
         lock(&self.state).skipped += length.as_micros() as u64;
         tokio::time::advance(length).await;
     }
 
-    #[cfg(feature = "embed")]
     pub(crate) fn is_over(&self) -> bool {
         self.over.is_set()
     }
@@ -134,7 +119,6 @@ impl Run {
     }
 
     /// Returns when the jobs that have been delayed so far go on.
-    #[cfg(feature = "embed")]
     pub(crate) fn end_of_job_delays(&self) -> u64 {
         lock(&self.state).slow_jobs.as_ref().map_or(0, |jobs| jobs.end)
     }
@@ -164,6 +148,11 @@ impl Run {
 
     pub(crate) fn add_named(&self, name: &'static str, amount: u64) {
         lock(&self.state).counts.add_named(name, amount);
+    }
+
+    /// Makes the report list these counters, even if they stay at zero.
+    pub(crate) fn declare(&self, names: &[&'static str]) {
+        names.iter().for_each(|name| self.add_named(name, 0));
     }
 
     /// Adds `item` to the run's digest.

@@ -54,6 +54,11 @@ impl Server {
         lock(&self.state).process.clone().filter(|process| process.is_alive())
     }
 
+    /// Asks the running process to shut down.
+    pub(crate) fn terminate(&self) {
+        self.process().inspect(|process| process.terminate.set());
+    }
+
     /// Ends the process if it still runs, and leaves the disk as the next one finds it. Returns how it ended.
     pub(crate) fn halt(&self) -> Exit {
         let Some(process) = lock(&self.state).process.take() else { return Exit::Killed };
@@ -90,7 +95,6 @@ impl Server {
     }
 
     /// Adds `time` µs to each piece of work of the store's writer.
-    #[cfg(feature = "embed")]
     pub(crate) fn set_sync_time(&self, time: u64) {
         lock(&self.state).sync_time = time;
     }
