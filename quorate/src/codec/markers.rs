@@ -42,7 +42,7 @@ pub(crate) const CONFLICT: u8 = 0xf4;
 /// The reply to a command that would have grown the tables on a full disk.
 pub(crate) const NO_SPACE: u8 = 0xf3;
 
-/// Starts a command with an [idempotency key](super::keyed), and the replies that concern the key.
+/// Starts a command with an [idempotency key](crate::once::Header), and the replies that concern the key.
 pub(crate) const KEYED: u8 = 0xf2;
 
 /// Starts an [envelope](super::envelope) that has a key for random numbers.

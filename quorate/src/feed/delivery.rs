@@ -23,7 +23,8 @@ pub(crate) struct Options {
     pub(super) longest_pause: Duration,
 }
 
-/// The future of [`Node::deliver`](crate::Node::deliver), which completes once the node has stopped. Set its options before you spawn it.
+/// The future of [`Node::deliver`](crate::Node::deliver), which completes once the node has stopped. Set its options
+/// before you spawn it.
 #[must_use = "it delivers nothing unless it is spawned or awaited"]
 pub struct Delivery {
     options: Options,

@@ -30,7 +30,7 @@ pub(crate) fn id_of(key: &[u8]) -> KeyId {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Header {
     pub(crate) key: KeyId,
-    /// The [hash](super::hash) of the command's value. Equal commands can have different encodings.
+    /// The [hash](crate::codec::hash) of the command's value. Equal commands can have different encodings.
     pub(crate) command_hash: u64,
     pub(crate) lifetime_seconds: u32,
     /// A new key is refused while this many are remembered. With 0, the entry only asks for an earlier reply.
