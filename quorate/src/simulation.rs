@@ -24,7 +24,7 @@ use crate::{
     tables::{Rows, TableService, Tables},
 };
 pub use crate::{
-    apply::{Cause, Effect, Inputs, Observer},
+    apply::sinks::{Cause, Effect, Inputs, Observer},
     builder::Hooks,
     problem::on_task_panic,
 };

@@ -24,7 +24,7 @@ mod recode;
 mod repeat;
 mod replicate;
 mod run;
-mod sinks;
+pub(crate) mod sinks;
 mod watcher;
 
 pub(crate) use adapter::{
@@ -39,5 +39,4 @@ pub(crate) use repeat::{MAKE_DETERMINISTIC, Repeater, differs_in, hash_unordered
 pub(crate) use replicate::Sealed;
 pub use replicate::{Replicate, Typed};
 pub(crate) use sinks::Sinks;
-pub use sinks::{Cause, Effect, Inputs, Observer};
 pub(crate) use watcher::{Finished, Input, Watcher};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::replicate::Replicate;
 use crate::codec::Step;
 
-/// Unlike an [`Observer`](crate::apply::Observer), it is borrowed for one entry, and sees the steps that were skipped.
+/// Unlike an [`Observer`](super::sinks::Observer), it is borrowed for one entry, and sees the steps that were skipped.
 pub(crate) trait Watcher<S: Replicate> {
     fn begin(&mut self, step: Step, input: Input<'_>);
 

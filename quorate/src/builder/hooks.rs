@@ -3,7 +3,7 @@
 use std::{any::Any, sync::Arc};
 
 use crate::{
-    apply::{Observer, Replicate},
+    apply::{Replicate, sinks::Observer},
     cluster::Meter,
     env::{Clock, Environment, Network, space::Space},
     error::{Error, Result},
