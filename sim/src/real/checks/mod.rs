@@ -1,5 +1,5 @@
-//! The checks that keep a record of a whole run. Each is told what has happened, and fails the run if that contradicts what
-//! it was told before. None of them calls a node, so they can be read, and most of them tested, without a cluster.
+//! The checks that keep a record of a whole run. Each records events, and fails the run if one contradicts an earlier one.
+//! None of them calls a node, so they can be read, and most of them tested, without a cluster.
 //!
 //! For the bare runtime, [`linearizability`] compares replicas and clients with one sequence of commands, and
 //! [`recordings`] replays what each core has done, which checks the invariants of Raft.
