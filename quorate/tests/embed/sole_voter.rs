@@ -175,6 +175,13 @@ impl<const UNIT: u64> App for Meter<UNIT> {
 
 #[tokio::test]
 async fn a_shutdown_under_load_leaves_no_reply_that_the_next_release_must_reproduce() {
+    // A command arrives just after the confirmation in about every second round.
+    for _ in 0..8 {
+        shut_down_under_load_and_upgrade().await;
+    }
+}
+
+async fn shut_down_under_load_and_upgrade() {
     let dir = tempfile::tempdir().unwrap();
     let node = open(&dir, Meter::<1>(0)).await.unwrap();
 
