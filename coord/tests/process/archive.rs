@@ -227,25 +227,27 @@ async fn a_failing_archive_shows_in_the_metrics_and_in_doctor() {
     let archive = Archive::new();
     let mut cluster = archive.cluster(1, &["--archive-interval=100ms"]).await;
     let node = &cluster.nodes[0];
-    let until_failing = async |value: f64| {
+    let until_failing = async |value: f64, finding: &[&str]| {
         let series = "quorate_archive_failing{node=\"1\"}";
         until(series, LIMIT, async || scrape(node.port + 2).get(series) == Some(&value)).await;
 
-        let doctor = quorate().args(["doctor", "--endpoints", &node.endpoint()]).output().unwrap();
-        String::from_utf8(doctor.stdout).unwrap()
+        // The first full backup may still be read back, and then that fails before the upload does.
+        until(&format!("doctor finds {finding:?}"), LIMIT, async || {
+            let doctor = quorate().args(["doctor", "--endpoints", &node.endpoint()]).output().unwrap();
+            has_line(&String::from_utf8(doctor.stdout).unwrap(), finding)
+        })
+        .await;
     };
     archive.until_current(node).await;
 
     let unmounted = archive.root.path().join("unmounted");
     fs::rename(&archive.location, &unmounted).unwrap();
     node.kv().put(PutRequest::new("key", "")).await.unwrap();
-    let findings = until_failing(1.0).await;
-    assert!(has_line(&findings, &["PROBLEM", "member 1 (Backup)", "can't write to"]), "{findings}");
+    until_failing(1.0, &["PROBLEM", "member 1 (Backup)", "can't write to"]).await;
     assert!(scrape(node.port + 2)["quorate_archive_lag_seconds{node=\"1\"}"] > 0.0);
 
     fs::rename(&unmounted, &archive.location).unwrap();
-    let findings = until_failing(0.0).await;
-    assert!(has_line(&findings, &["the archive of member 1", "up to date"]), "{findings}");
+    until_failing(0.0, &["the archive of member 1", "up to date"]).await;
     archive.until_current(node).await;
 
     fs::rename(&archive.location, &unmounted).unwrap();

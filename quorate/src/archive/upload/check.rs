@@ -129,12 +129,20 @@ impl Uploader {
         Ok(End { catalog, manifests, start, unknown })
     }
 
-    /// Objects go only below the cluster's folder, so a follower must not create one beside the leader's.
+    /// Creates the location of an archive that has yet to begin.
     async fn prepare(&self, inventory: &Inventory) -> Result<(), String> {
-        if !inventory.location.is_empty() {
+        let term = self.term_as_leader();
+
+        // If the leader's folder goes before its first full backup is complete, so has the volume.
+        let has_prepared = term.is_some() && self.state().prepared_in == term;
+        if has_prepared || !inventory.location.is_empty() {
             return Ok(());
         }
-        self.objects.prepare(self.term_as_leader().map(|_| self.cluster)).await
+
+        // Objects go only below the cluster's folder, so a follower must not create one beside the leader's.
+        self.objects.prepare(term.map(|_| self.cluster)).await?;
+        self.state().prepared_in = term;
+        Ok(())
     }
 
     fn start_of_listing(&self, inventory: &Inventory, manifests: &Catalog) -> Position {

@@ -46,6 +46,11 @@ impl Uploader {
             })
             .await?;
             self.state().uploaded.pop_front();
+
+            // After a reset, the folder may be created again.
+            if !self.inventory.known().location.is_empty() {
+                self.state().prepared_in = None;
+            }
         }
     }
 

@@ -111,6 +111,8 @@ pub(crate) struct Uploader {
 struct State {
     /// Why this node must not use its location, if so. It is `None` until that has been listed.
     identity: Option<Result<(), String>>,
+    /// The term in which this node has created the cluster's folder, until the inventory names the location.
+    prepared_in: Option<Term>,
     /// Up to here, the archive is known to have each entry that is not in one of the inventory's gaps.
     end: Position,
     /// A listing has shown that up to here, so the next one begins here.

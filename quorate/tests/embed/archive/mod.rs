@@ -251,6 +251,42 @@ async fn an_unusable_archive_is_reported_and_delays_nothing() {
 }
 
 #[tokio::test]
+async fn a_volume_that_goes_before_the_first_full_backup_is_awaited() {
+    let place = Place::new();
+
+    // This file is in the way of every upload.
+    fs::create_dir(place.path("archive")).unwrap();
+    fs::write(place.path("archive/incoming"), "").unwrap();
+    let node = place.counter(place.archive()).await;
+    node.propose(1).await.unwrap();
+    until_problem(&node, "can't create").await;
+
+    fs::rename(place.path("archive"), place.path("unmounted")).unwrap();
+    until_problem(&node, "mount or create").await;
+    fs::create_dir(place.path("archive")).unwrap();
+    until_problem(&node, "volume is mounted").await;
+    assert_eq!(fs::read_dir(place.path("archive")).unwrap().count(), 0);
+
+    fs::remove_file(place.path("unmounted/incoming")).unwrap();
+    fs::rename(place.path("unmounted"), place.path("archive")).unwrap();
+    until_archived(&place.archive(), &node).await;
+    assert_eq!(count_at(&place.archive(), Moment::End).unwrap(), 1);
+}
+
+#[tokio::test]
+async fn a_deleted_archive_begins_again_after_a_reset_without_a_restart() {
+    let place = Place::new();
+    let node = place.counter(place.archive()).await;
+    node.propose(1).await.unwrap();
+    until(async || !node.status().await.restorable.is_empty()).await;
+
+    fs::rename(place.path("archive"), place.path("deleted")).unwrap();
+    node.reset_backups().await.unwrap();
+    until_archived(&place.archive(), &node).await;
+    assert_eq!(count_at(&place.archive(), Moment::End).unwrap(), 1);
+}
+
+#[tokio::test]
 async fn an_archive_moves_with_its_objects_or_after_a_reset() {
     let (place, copied, empty) = (Place::new(), Place::new(), Place::new());
     let node = place.counter(place.archive()).await;
