@@ -13,6 +13,8 @@ mod offline;
 mod sole_voter;
 mod steps;
 mod storing;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 

@@ -4,6 +4,7 @@ use std::{
     collections::HashSet,
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
+    sync::atomic::{AtomicU64, Ordering::SeqCst},
 };
 
 use quorate::{
@@ -31,10 +32,16 @@ struct Price {
 const BY_TAGS: Index<u64, Item> = Index::new("tags", |item| item.tags.len() as u64);
 const BY_SHARE: Index<u64, Item> = Index::new("share", |item| 100 / item.price);
 const BY_ANY_TAG: Index<Option<u8>, Item> = Index::new("tag", |item| item.tags.iter().next().copied());
+const BY_CALLS: Index<u64, Item> = Index::new("calls", |_| CALLS.fetch_add(CALL_STEP.load(SeqCst), SeqCst));
+
+/// `BY_CALLS` is deterministic while the step is 0.
+static CALLS: AtomicU64 = AtomicU64::new(0);
+static CALL_STEP: AtomicU64 = AtomicU64::new(0);
 
 const PLAIN: Table<u64, Item> = Table::new("items");
 const ITEMS: Table<u64, Item> = PLAIN.indexed_by(&BY_TAGS).indexed_by(&BY_SHARE);
 const TAGGED: Table<u64, Item> = Table::new("tagged").indexed_by(&BY_ANY_TAG);
+const COUNTED: Table<u64, Item> = Table::new("counted").indexed_by(&BY_CALLS);
 const OFFERS: Table<u64, Item> = Table::new("offers");
 const OWNERS: Table<Owner, ()> = Table::new("owners");
 
@@ -42,6 +49,7 @@ const OWNERS: Table<Owner, ()> = Table::new("owners");
 enum Command {
     Fill,
     FillTagged,
+    FillCounted,
     WithFewerFields,
     WithoutIndexes,
     WithOtherKeys,
@@ -58,7 +66,7 @@ impl<const RELEASE: u32> TableApp for Shop<RELEASE> {
     type Error = ();
     const VERSION: u32 = if RELEASE == 1 { 1 } else { 2 };
     const TABLES: &'static [&'static dyn AnyTable] = match RELEASE {
-        1 => &[&ITEMS, &TAGGED, &OFFERS, &OWNERS],
+        1 => &[&ITEMS, &TAGGED, &COUNTED, &OFFERS, &OWNERS],
         2 => &[&ITEMS, &OFFERS, &Table::<FewerOwners, ()>::new("owners")],
         _ => &[&ITEMS, &OFFERS, &Table::<Owner, ()>::new("holders")],
     };
@@ -71,8 +79,9 @@ impl<const RELEASE: u32> TableApp for Shop<RELEASE> {
                 tx.insert(OFFERS, 1, item(1));
                 tx.insert(OWNERS, Owner::User(3), ());
             }
-            Command::FillTagged => {
-                (0..10).for_each(|id| tx.insert(TAGGED, id, item(1)));
+            Command::FillTagged | Command::FillCounted => {
+                let table = if matches!(command, Command::FillTagged) { TAGGED } else { COUNTED };
+                (0..10).for_each(|id| tx.insert(table, id, item(1)));
 
                 // Too large to be applied again at a start.
                 (0..3000).for_each(|_| tx.insert(OFFERS, 1, Item { price: 1, tags: (0..100).collect() }));
@@ -145,4 +154,14 @@ async fn an_index_that_is_not_deterministic_fails_its_command_and_not_the_next_s
         matches!(&errors[0], Some(Error::Panicked { why, .. }) if why.contains("two executions")),
         "{errors:?}"
     );
+}
+
+#[tokio::test]
+async fn an_index_that_has_agreed_by_chance_does_not_fail_the_next_start() {
+    let dir = tempfile::tempdir().unwrap();
+    assert!(run(dir.path(), [Command::FillCounted]).await[0].is_none());
+
+    CALL_STEP.store(1, SeqCst);
+    open::<Shop<1>>(dir.path()).await.unwrap().shutdown().await;
+    assert!(CALLS.load(SeqCst) > 1, "the start has checked the index");
 }

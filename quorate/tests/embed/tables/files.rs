@@ -44,8 +44,12 @@ async fn an_idle_cluster_replaces_a_state_that_is_missing_outdated_or_truncated(
         for position in [1, 2, 0] {
             until_compacted(cluster.node(position)).await;
         }
-        // Every node's newest snapshot is then a marker at the end of its log.
+        // Every node's newest snapshot is then a marker, which leaves one entry for a full snapshot.
         sleep(Duration::from_secs(30)).await;
+        for position in 0..3 {
+            let status = cluster.node(position).raft().status().await.unwrap().raft;
+            assert_eq!(status.snapshot.index.0 + 1, status.last.index.0);
+        }
         cluster.stop(0).await;
         mishap();
         cluster.restart([0]).await.unwrap();
