@@ -242,7 +242,7 @@ mod tests {
         Simulation::builder()
             .app(Scheduler::default)
             .retrying_client(caller)
-            .task(|node, _| async move { Err(courier(node).await.into()) })
+            .task(|node, _| async move { Err(send_notices(node).await.into()) })
             .finally("every job has run", |it| it.jobs.is_empty() && it.outbox.is_empty())
             .finally("no job is lost", |_| {
                 outside(|world: &mut World| world.received.is_superset(&world.expected))
@@ -283,7 +283,7 @@ mod tests {
     }
 
     /// Delivers as `main` does.
-    async fn courier(node: Node) -> quorate::Stopped {
+    async fn send_notices(node: Node) -> quorate::Stopped {
         node.deliver(|it| it.outbox.pending(), Command::Delivered, |_, job| mock_webhook(job)).await
     }
 

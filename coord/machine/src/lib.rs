@@ -86,7 +86,7 @@ pub use lease::{LeaseInfo, MAX_TTL, MIN_TTL};
 use legacy::Rules;
 pub use members::{NEWEST_VERSION, OLDEST_VERSION};
 #[doc(hidden)]
-pub use messaging::Rehearsal;
+pub use messaging::DryRun;
 use messaging::{Messaging, Moment};
 use range::Keys;
 use read::header;

@@ -371,11 +371,11 @@ fn expired_streams_are_deleted_in_steps() {
 }
 
 #[test]
-fn a_read_stops_at_its_allowance_and_a_rehearsal_measures_it() {
+fn a_read_stops_at_its_allowance_and_a_dry_run_measures_it() {
     let mut streams = Streams::with_entries(100);
     let (Replica { machine, author, .. }, read) =
         (&mut streams.replica, request(vec![on("s", read_group("c", 0))]));
-    let measured = [1000, 100_000].map(|most| machine.rehearse(author, &read, 0, most).unwrap());
+    let measured = [1000, 100_000].map(|most| machine.dry_run(author, &read, 0, most).unwrap());
     assert!(measured[0].is_too_large && !measured[1].is_too_large && measured[1].response.is_none());
     let allowance_bytes = measured[1].bytes / 10;
     let command = MessagingCommand { request: Some(read), allowance_bytes, ..MessagingCommand::default() };
@@ -391,7 +391,7 @@ fn the_parts_of_a_read_are_all_measured_and_share_one_allowance() {
     let parts = vec![on("small", read_group("c", 0)), on("s", read_group("c", 0))];
     let group_read = request(vec![on("s", Action::Batch(StreamBatch { parts }))]);
     let Replica { machine, author, .. } = &streams.replica;
-    assert!(machine.rehearse(author, &group_read, 0, 1000).unwrap().is_too_large);
+    assert!(machine.dry_run(author, &group_read, 0, 1000).unwrap().is_too_large);
 
     let read = on("s", Action::Read(Read { after: Some(EntryId::default()), limit: 0 }));
     let response = machine.query_within(author, &request(vec![read; 2]), 0, 1000).unwrap().unwrap();

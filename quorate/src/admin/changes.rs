@@ -158,7 +158,7 @@ fn least_busy<'a>(overview: &'a Overview, leader: &'a Member) -> &'a Member {
     overview.members.iter().find(|member| member.id != leader.id && member.is_ready()).unwrap_or(leader)
 }
 
-/// Asks each member with the newest release until one succeeds, because each rehearses a failed migration again.
+/// Asks each member with the newest release until one succeeds, because each tries a failed migration again.
 async fn switch_version(client: &Client, overview: &Overview, leader: &Member) -> Result<u32, Failure> {
     let release = |member: &Member| member.report.as_ref().ok().and_then(|report| report.release);
     let newest = overview.members.iter().filter_map(release).max();

@@ -156,7 +156,7 @@ pub(super) struct Overview {
     /// Sorted by id.
     pub(super) members: Vec<Member>,
     /// The latest membership, unless no node has told one.
-    pub(super) seats: Option<Details>,
+    pub(super) membership: Option<Details>,
     /// The addresses at which a node answers that is no member, and the given ones that are silent and no member's.
     pub(super) strangers: Answers,
     /// The given peers belong to several clusters.
@@ -189,7 +189,7 @@ impl Overview {
         });
 
         let is_ambiguous = clusters_of(answers, peers).collect::<BTreeSet<_>>().len() > 1;
-        Self { cluster, members, seats: newest.details, strangers, is_ambiguous }
+        Self { cluster, members, membership: newest.details, strangers, is_ambiguous }
     }
 
     /// Refuses to guess which cluster a command is meant for.
@@ -236,16 +236,16 @@ impl Overview {
 
     /// Returns the member that leads in the latest term.
     pub(super) fn leader(&self) -> Option<&Member> {
-        let seats = self.seats.as_ref()?;
+        let membership = self.membership.as_ref()?;
         self.members.iter().find(|member| {
-            let is_current = member.details().is_some_and(|own| own.term == seats.term);
+            let is_current = member.details().is_some_and(|own| own.term == membership.term);
             is_current && member.report.as_ref().is_ok_and(Report::is_leader)
         })
     }
 
     /// Counts the ready voters apart from the member `without`. During a change, it counts the weaker side.
     pub(super) fn quorum(&self, without: Option<u64>) -> Option<ReadyVoters> {
-        let Details { voters, outgoing, .. } = self.seats.as_ref()?;
+        let Details { voters, outgoing, .. } = self.membership.as_ref()?;
         let is_ready =
             |id: &&u64| Some(**id) != without && self.members.iter().any(|it| it.id == **id && it.is_ready());
         let count =
@@ -257,7 +257,7 @@ impl Overview {
 
     /// Returns the ready voters, with the links between them.
     pub(super) fn links(&self) -> Option<cluster::Quorum> {
-        let Details { voters, outgoing, .. } = self.seats.as_ref()?;
+        let Details { voters, outgoing, .. } = self.membership.as_ref()?;
         let member = |id| self.members.iter().find(|member| member.id == id);
 
         let is_ready = |id| member(id).is_some_and(Member::is_ready);
@@ -389,7 +389,7 @@ mod tests {
     fn a_node_that_is_cut_off_does_not_say_who_votes() {
         let cut_off = Report { is_ready: false, ..report(3, 9, &[1, 2, 3], &[]) };
         let found = overview([report(1, 2, &[1, 2, 4], &[]), cut_off]);
-        assert_eq!(found.seats.unwrap().voters, [1, 2, 4]);
+        assert_eq!(found.membership.unwrap().voters, [1, 2, 4]);
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::{
 };
 
 const COLUMNS: [&str; 15] = [
-    "ID", "NAME", "ADDRESS", "SEAT", "ROLE", "READY", "RELEASE", "BUILD", "QUORATE", "VERSION", "LAG",
+    "ID", "NAME", "ADDRESS", "KIND", "ROLE", "READY", "RELEASE", "BUILD", "QUORATE", "VERSION", "LAG",
     "STATE", "LOG", "FREE", "BACKUP",
 ];
 
@@ -85,13 +85,13 @@ fn archive_summary(archive: &Restorable) -> String {
     format!("The archive restores {}.", ranges.join(", and "))
 }
 
-fn seat(overview: &Overview, id: u64) -> Option<&'static str> {
-    let seats = overview.seats.as_ref()?;
-    let is_voter = seats.voters.contains(&id) || seats.outgoing.contains(&id);
+fn kind(overview: &Overview, id: u64) -> Option<&'static str> {
+    let membership = overview.membership.as_ref()?;
+    let is_voter = membership.voters.contains(&id) || membership.outgoing.contains(&id);
 
     if is_voter {
         Some("voter")
-    } else if seats.standbys.contains(&id) {
+    } else if membership.standbys.contains(&id) {
         Some("standby")
     } else {
         Some("learner")
@@ -120,7 +120,7 @@ fn row(overview: &Overview, member: &Member) -> [String; COLUMNS.len()] {
         Some(member.id.to_string()),
         Some(member.name.clone()).filter(|name| !name.is_empty()),
         member.address.as_ref().map(ToString::to_string),
-        seat(overview, member.id).map(str::to_owned),
+        kind(overview, member.id).map(str::to_owned),
         Some(report.map_or("unreachable", |it| &it.role).to_owned()),
         Some(if member.is_ready() { "yes" } else { "no" }.to_owned()),
         report.and_then(|it| it.release).map(|release| release.to_string()),
@@ -207,7 +207,7 @@ fn to_json(overview: &Overview, is_healthy: bool) -> Value {
             "id": member.id.to_string(),
             "name": member.name,
             "address": member.address.as_ref().map(ToString::to_string),
-            "seat": seat(overview, member.id),
+            "seat": kind(overview, member.id),
         });
         add_answer(&mut fields, &member.report);
         fields

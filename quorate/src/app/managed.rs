@@ -34,7 +34,7 @@ pub trait Managed {
     fn usage(&self) -> Usage;
 
     /// Returns the work to do about once a second, on another thread.
-    fn upkeep(&self, is_space_low: bool) -> Option<Upkeep>;
+    fn maintenance(&self, is_space_low: bool) -> Option<Maintenance>;
 
     /// Builds the indexes that a recovery has left out.
     fn rebuild_indexes(&mut self) -> Result<(), StateError>;
@@ -47,4 +47,4 @@ pub trait Managed {
 }
 
 /// It returns a description of damage that no command or read has met yet.
-pub type Upkeep = Box<dyn FnOnce() -> Result<Option<String>, StateError> + Send>;
+pub type Maintenance = Box<dyn FnOnce() -> Result<Option<String>, StateError> + Send>;

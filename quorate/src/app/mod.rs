@@ -10,7 +10,7 @@ mod service;
 mod simple;
 
 pub use engine::{Damaged, Engine, Export, OnDisk};
-pub(crate) use managed::{Managed, Upkeep};
+pub(crate) use managed::{Maintenance, Managed};
 pub use service::Service;
 pub use simple::App;
 #[cfg(test)]

@@ -190,9 +190,9 @@ use crate::codec::hash;
 ///
 /// | When | What happens |
 /// | --- | --- |
-/// | A node starts with version 2 | It rehearses `migrate` on a copy of the state. If that fails or is not repeatable, its [status](crate::Status::problem) says why, and the cluster stays at version 1 |
+/// | A node starts with version 2 | It calls `migrate` on a copy of the state, as a dry run. If that fails or is not repeatable, its [status](crate::Status::problem) says why, and the cluster stays at version 1 |
 /// | A member still runs version 1, or has never started | `Close` fails with [`Error::NeedsVersion`](crate::Error::NeedsVersion). Any node can be rolled back |
-/// | The last member starts with version 2, or was removed 10 s ago | That node or the leader writes `before-version-2.backup` in its directory. Commands then wait while it rehearses again, and every replica calls `migrate(2)` at the same entry. The log is compacted. To choose the moment, use [`switch_manually`](crate::Builder::switch_manually) |
+/// | The last member starts with version 2, or was removed 10 s ago | That node or the leader writes `before-version-2.backup` in its directory. Commands then wait while it repeats the dry run, and every replica calls `migrate(2)` at the same entry. The log is compacted. To choose the moment, use [`switch_manually`](crate::Builder::switch_manually) |
 /// | From then on | A release with version 1 cannot start ([`Stopped::Outdated`](crate::Stopped::Outdated)) or join. The next one can drop the old commands and behaviour |
 ///
 /// A new cluster also begins at version 1 and runs every migration at once, so it ends up like an upgraded one.
@@ -287,7 +287,7 @@ pub trait App: Clone + Serialize + DeserializeOwned + Send + 'static {
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 
     /// Changes the state from version `version - 1` to `version`. Every replica calls it once for each version from
-    /// 2 on, between the same two commands, and nodes rehearse it on copies of the state. It must be deterministic, like
+    /// 2 on, between the same two commands, and nodes try it on copies of the state. It must be deterministic, like
     /// `apply`. Does nothing by default.
     fn migrate(&mut self, version: u32) {
         let _ = version;

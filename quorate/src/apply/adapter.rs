@@ -114,7 +114,7 @@ pub trait Adapter<S: Replicate> {
     fn switch_version(_machine: &mut S::Machine, _switch: Switch) {}
 
     /// Returns why `switch` would fail or lose data, without changing the state. With `twice`, it must also be repeatable.
-    fn rehearse(_machine: &S::Machine, _switch: Switch, _twice: bool) -> Result<(), String> {
+    fn dry_run(_machine: &S::Machine, _switch: Switch, _twice: bool) -> Result<(), String> {
         Ok(())
     }
 
@@ -133,7 +133,7 @@ pub trait Adapter<S: Replicate> {
     }
 
     /// Returns the next step of the state's background work, or `None` if it never has any.
-    fn upkeep(_machine: &S::Machine, _is_space_low: bool) -> Option<BoxFuture<()>> {
+    fn maintenance(_machine: &S::Machine, _is_space_low: bool) -> Option<BoxFuture<()>> {
         None
     }
 
@@ -195,7 +195,7 @@ pub struct Switch {
     pub(crate) versions: RangeInclusive<u32>,
     /// The entry that really applies it, to which its events belong.
     pub(crate) applied_at: Index,
-    /// Only in a [`legacy`](crate::legacy) entry. A timer that fails would leave a state that was not rehearsed on.
+    /// Only in a [`legacy`](crate::legacy) entry. A timer that fails would leave a state that had no dry run.
     pub(crate) fires_timers: bool,
 }
 

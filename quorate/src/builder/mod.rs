@@ -217,7 +217,7 @@ impl Builder {
     }
 
     /// Sets how many members should vote, at least three. Nodes that join beyond that become *standbys*: they serve every
-    /// call, and take the seat of a voter that has been silent for five election timeouts. By default, every node votes.
+    /// call, and replace a voter that has been silent for five election timeouts. By default, every node votes.
     ///
     /// The leader's setting counts, so give all nodes the same. It demotes no voter that keeps up, so all founders vote. To
     /// have fewer voters, [remove](Node::remove_member) one and let it join again with an empty directory.

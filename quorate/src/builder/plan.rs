@@ -15,7 +15,7 @@ use crate::{
     error::{Error, Result},
     formation::{RaftBuilder, Settings, Start, address::Address, system},
     legacy::RecordedHash,
-    members::control::{RegistryType, Seats},
+    members::control::{RegistryType, StandbyRule},
     node::{Limits, Options, entry_overhead},
     problem::record_panic_locations,
     settings,
@@ -332,7 +332,7 @@ impl Builder {
             client_urls: self.client_urls.clone(),
             join_only: self.join_only,
             max_learners: self.max_learners,
-            seats: Seats {
+            standby_rule: StandbyRule {
                 voters: self.voters.unwrap_or(usize::MAX),
                 forget_after: self.forget_after,
                 election_timeout: self.config.election_timeout,

@@ -17,7 +17,7 @@ pub(crate) enum Control {
     #[prost(message, tag = "14")]
     Verdict(Verdict),
     #[prost(message, tag = "18")]
-    Hold(SetHold),
+    Pause(SetPause),
 }
 
 /// What a member says about the release that it runs.
@@ -25,7 +25,7 @@ pub(crate) enum Control {
 pub(crate) struct Announcement {
     #[prost(uint64, tag = "1")]
     pub(crate) node: u64,
-    /// The highest version whose migration it has rehearsed.
+    /// The highest version whose migration has passed its dry run.
     #[prost(uint32, tag = "2")]
     pub(crate) offers: u32,
     /// Whether a switch needs the operator's word.
@@ -41,10 +41,10 @@ pub(crate) struct Announcement {
     pub(crate) is_silent: bool,
 }
 
-/// Begins a [`Hold`](super::Hold), whose fields these are, or ends one.
+/// Begins a [`Pause`](super::Pause), whose fields these are, or ends one.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(crate) struct SetHold {
-    /// The index of the hold that it ends, or 0. The entry has no effect once that hold has ended.
+pub(crate) struct SetPause {
+    /// The index of the pause that it ends, or 0. The entry has no effect once that pause has ended.
     #[prost(uint64, tag = "1")]
     pub(crate) ends: u64,
     #[prost(uint64, tag = "2")]
@@ -52,7 +52,7 @@ pub(crate) struct SetHold {
     #[prost(bool, tag = "3")]
     pub(crate) keeps_state: bool,
     #[prost(bool, tag = "4")]
-    pub(crate) may_have_departed: bool,
+    pub(crate) may_have_diverged: bool,
     #[prost(fixed64, optional, tag = "5")]
     pub(crate) rollback: Option<u64>,
 }
@@ -64,8 +64,8 @@ struct Frame {
 }
 
 impl Control {
-    pub(crate) fn end_hold(index: u64) -> Self {
-        Self::Hold(SetHold { ends: index, ..SetHold::default() })
+    pub(crate) fn end_pause(index: u64) -> Self {
+        Self::Pause(SetPause { ends: index, ..SetPause::default() })
     }
 
     /// Decodes what follows the marker. Returns `None` if it is another kind of entry.

@@ -25,7 +25,7 @@ pub(crate) struct Count {
     #[prost(uint64, tag = "4")]
     pub(crate) disputed: u64,
     #[prost(message, optional, tag = "5")]
-    pub(crate) hold: Option<Hold>,
+    pub(crate) pause: Option<Pause>,
     /// The learners that have yet to match a confirmation, each with the index at which it was added.
     #[prost(btree_map = "uint64, uint64", tag = "6")]
     pub(crate) unproven: BTreeMap<u64, u64>,
@@ -116,9 +116,9 @@ pub(crate) struct Report {
     pub(crate) matched: u64,
 }
 
-/// A pause in which no command is applied, so that one member can work with an unchanging state.
+/// A time in which no command is applied, so that one member can work with an unchanging state.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct Hold {
+pub(crate) struct Pause {
     /// The entry that began it, which is also a comparison.
     #[prost(uint64, tag = "1")]
     pub(crate) index: u64,
@@ -129,12 +129,12 @@ pub(crate) struct Hold {
     /// Whether that member's state is to be kept. Otherwise it is switching the version.
     #[prost(bool, tag = "4")]
     pub(crate) keeps_state: bool,
-    /// The entry's envelope, if any. A switch uses it both to rehearse and to migrate.
+    /// The entry's envelope, if any. A switch uses it both for the dry run and to migrate.
     #[prost(bytes = "vec", tag = "5")]
     pub(crate) envelope: Vec<u8>,
-    /// Whether the state is kept even if it has departed from a confirmed one. Only an operator may decide that.
+    /// Whether the state is kept even if it has diverged from a confirmed one. Only an operator may decide that.
     #[prost(bool, tag = "6")]
-    pub(crate) may_have_departed: bool,
+    pub(crate) may_have_diverged: bool,
     /// What [`Count::rollback`] becomes once the state is kept.
     #[prost(fixed64, optional, tag = "7")]
     pub(crate) rollback: Option<u64>,
@@ -159,7 +159,7 @@ impl Count {
         self.verdicts.retain_voters(voters);
         self.confirmed.members.retain(is_member);
         self.full_disks.retain(is_member);
-        self.hold.take_if(|hold| !is_member(&hold.node));
+        self.pause.take_if(|pause| !is_member(&pause.node));
         for comparison in &mut self.open {
             comparison.reports.retain(|report| voters.contains(&report.node));
         }
@@ -212,20 +212,20 @@ impl Count {
         self.open.push(Comparison { index, reports: Vec::new() });
     }
 
-    /// Begins a hold, in place of any other.
-    pub(crate) fn hold(&mut self, hold: Hold) {
+    /// Begins a pause, in place of any other.
+    pub(crate) fn pause(&mut self, pause: Pause) {
         self.release();
-        if hold.keeps_state {
+        if pause.keeps_state {
             self.open.clear();
         }
-        self.compare(hold.index);
-        self.hold = Some(hold);
+        self.compare(pause.index);
+        self.pause = Some(pause);
     }
 
-    /// Ends the hold, if there is one.
+    /// Ends the pause, if there is one.
     pub(crate) fn release(&mut self) {
-        let Some(hold) = self.hold.take() else { return };
-        if hold.keeps_state {
+        let Some(pause) = self.pause.take() else { return };
+        if pause.keeps_state {
             self.open.clear();
         }
     }
@@ -246,11 +246,11 @@ impl Count {
         let HashReport { node, comparison: index, hash, basis, is_aside } = report;
 
         // While a member's state is being chosen, its report confirms alone, and no other counts.
-        if let Some(hold) = self.chooser() {
-            let is_chosen = hold.node == node && hold.index == index;
+        if let Some(pause) = self.chooser() {
+            let is_chosen = pause.node == node && pause.index == index;
             if is_chosen {
-                self.rollback = hold.rollback;
-                self.hold = None;
+                self.rollback = pause.rollback;
+                self.pause = None;
                 self.obsolete = index;
                 self.confirm(Confirmed { index, hash, members: vec![node], is_chosen });
             }
@@ -263,7 +263,7 @@ impl Count {
             self.matched(node, index);
         }
 
-        // A sender that has not passed the latest confirmation may have departed from it without knowing.
+        // A sender that has not passed the latest confirmation may have diverged from it without knowing.
         let is_basis_current = basis == self.confirmed.index;
         if !is_basis_current || !self.voters.contains(&node) {
             return false;
@@ -301,9 +301,9 @@ impl Count {
         self.rollback.zip(self.verdicts.shared_build()).is_some_and(|(bad, (shared, _))| shared != bad)
     }
 
-    /// Returns the hold, if it is one that keeps a member's state.
-    pub(crate) fn chooser(&self) -> Option<&Hold> {
-        self.hold.as_ref().filter(|hold| hold.keeps_state)
+    /// Returns the pause, if it is one that keeps a member's state.
+    pub(crate) fn chooser(&self) -> Option<&Pause> {
+        self.pause.as_ref().filter(|pause| pause.keeps_state)
     }
 
     /// Returns the index of the latest comparison, open or confirmed.
@@ -325,7 +325,7 @@ impl Count {
         self.open.retain(|comparison| comparison.index > confirmed.index);
 
         // The later reports name an older confirmation as their basis. Their senders repeat them, unless they now find
-        // that they have departed.
+        // that they have diverged.
         for comparison in &mut self.open {
             comparison.reports.clear();
         }

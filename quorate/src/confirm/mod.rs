@@ -26,7 +26,7 @@
 //! | --- | --- | --- |
 //! | `control` | The log entries | |
 //! | `count`, `verdicts`, `builds` | The replicated state: the hashes, the failed steps, and the build that the members share | Pure |
-//! | `standing`, `leader` | What this member must report, and what only the leader may propose | Pure |
+//! | `findings`, `leader` | What this member must report, and what only the leader may propose | Pure |
 //! | `record`, `repeat` | A sole voter's checks | Pure |
 //! | `checker`, `failures` | Apply those entries, and check this replica against them | On the apply thread |
 //! | `shared` | Carries the checker's findings to the node | |
@@ -38,27 +38,27 @@ mod confirmer;
 mod control;
 mod count;
 mod failures;
+mod findings;
 mod leader;
 mod record;
 mod repeat;
 mod shared;
-mod standing;
 mod verdicts;
 
 use count::HashReport;
+use findings::{Cause, Divergence};
 use leader::{Duty, Leader, Peers};
 use record::Outcomes;
-use standing::{Cause, Departure};
 use verdicts::{MAX_STEPS, Obstacle};
 
 pub(crate) use builds::STOPPING;
 pub(crate) use checker::{Checker, Checks, History, Subject};
 pub(crate) use confirmer::{Confirmer, Guard, TICKS_PER_COMPARISON, UNDECIDED, View, dispute, until_settled};
-pub(crate) use control::{Announcement, Control, SetHold};
-pub(crate) use count::{Count, Hold, Report};
+pub(crate) use control::{Announcement, Control, SetPause};
+pub(crate) use count::{Count, Pause, Report};
 pub(crate) use failures::Failures;
+pub(crate) use findings::Findings;
 pub(crate) use record::Record;
 pub(crate) use repeat::Repeat;
 pub(crate) use shared::Shared;
-pub(crate) use standing::Standing;
 pub(crate) use verdicts::{Failure, Unsettled, Verdict, Vote};

@@ -16,15 +16,15 @@ use quorate_core::{Frozen, Index};
 use quorate_runtime_tokio::InitialState;
 use tokio::sync::{Notify, futures::Notified};
 
-use super::{Cause, Failure, Failures, Standing};
+use super::{Cause, Failure, Failures, Findings};
 use crate::{codec::hash::StateHash, env::Flag};
 
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     pub(crate) failures: Failures,
-    standing: Mutex<Standing>,
-    /// Notified after each change of the standing, or of what the members have announced.
-    standing_changed: Notify,
+    findings: Mutex<Findings>,
+    /// Notified after each change of the findings, or of what the members have announced.
+    findings_changed: Notify,
     hashed: Mutex<Hashed>,
     /// The replica before the first entry, for as long as no snapshot can take its place in a rebuild.
     pub(super) origin: Origin,
@@ -35,7 +35,7 @@ pub(crate) struct Shared {
     pub(super) has_caught_up: Flag,
     /// The operator keeps whatever state this start computes, and the cluster has yet to confirm that.
     pub(super) is_accepting: Flag,
-    /// The last hold in which this node has begun to make its own state the confirmed one.
+    /// The last pause in which this node has begun to make its own state the confirmed one.
     chosen_at: AtomicU64,
     /// The last entry that may have changed the application's state.
     changed_at: AtomicU64,
@@ -46,7 +46,7 @@ pub(crate) struct Shared {
 
     // Every command or read needs one of these, so they do without a lock. Their getters say what they mean.
     pub(super) is_withdrawn: Flag,
-    pub(super) is_held: Flag,
+    pub(super) is_paused: Flag,
     pub(super) holds_results: Flag,
     pub(super) is_full: Flag,
     pub(super) is_damaged: Flag,
@@ -86,14 +86,14 @@ pub(super) struct Hashed {
 impl Shared {
     // ---- what the rest of the node may ask ----
 
-    /// Returns whether the replica has departed from the confirmed state, and must not show its own.
+    /// Returns whether the replica has diverged from the confirmed state, and must not show its own.
     pub(crate) fn is_withdrawn(&self) -> bool {
         self.is_withdrawn.get()
     }
 
     /// Returns whether the replicas apply no commands for now.
-    pub(crate) fn is_held(&self) -> bool {
-        self.is_held.get()
+    pub(crate) fn is_paused(&self) -> bool {
+        self.is_paused.get()
     }
 
     /// Returns whether this node does not run a shared build, so that it shows only steps that are settled.
@@ -128,11 +128,11 @@ impl Shared {
 
     /// Returns how often a copy of the state was refused, or the state was replaced.
     pub(crate) fn spoiled_copies(&self) -> u64 {
-        self.postponed_copies.load(Acquire) + self.standing().restores
+        self.postponed_copies.load(Acquire) + self.findings().restores
     }
 
-    pub(crate) fn standing(&self) -> MutexGuard<'_, Standing> {
-        self.standing.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn findings(&self) -> MutexGuard<'_, Findings> {
+        self.findings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn changed_at(&self) -> u64 {
@@ -144,12 +144,12 @@ impl Shared {
         self.until(|_| (!self.failures.are_undecided.get()).then_some(())).await;
     }
 
-    /// Waits until `find` returns something for the standing.
-    pub(crate) async fn until<T>(&self, mut find: impl FnMut(&Standing) -> Option<T>) -> T {
+    /// Waits until `find` returns something for the findings.
+    pub(crate) async fn until<T>(&self, mut find: impl FnMut(&Findings) -> Option<T>) -> T {
         loop {
             // Before the check, so that no change between the check and the wait is missed.
-            let changed = self.standing_changed();
-            if let Some(found) = find(&self.standing()) {
+            let changed = self.findings_changed();
+            if let Some(found) = find(&self.findings()) {
                 return found;
             }
             changed.await;
@@ -168,7 +168,7 @@ impl Shared {
 
     /// Has the node fetch a peer's tables, while its own still serve.
     pub(crate) fn report_idle_damage(&self) {
-        self.update_standing(|_| self.has_idle_damage.set(true));
+        self.update_findings(|_| self.has_idle_damage.set(true));
     }
 
     /// Notes that a peer's tables have taken the place of this node's.
@@ -189,11 +189,11 @@ impl Shared {
 
     /// Withdraws a damaged state, so that the node replaces it.
     pub(crate) fn report_damage(&self) {
-        self.update_standing(|standing| {
+        self.update_findings(|findings| {
             // In this order, because the replica skips entries once it sees the damage.
             self.is_withdrawn.set(true);
             self.is_damaged.set(true);
-            standing.depart(standing.confirmed(), false, Cause::Damage);
+            findings.diverge(findings.confirmed(), false, Cause::Damage);
         });
     }
 
@@ -211,23 +211,23 @@ impl Shared {
         self.hashed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the standing, and wakes the tasks that wait for it.
-    pub(super) fn update_standing(&self, update: impl FnOnce(&mut Standing)) {
-        update(&mut self.standing());
-        self.standing_changed.notify_waiters();
+    /// Changes the findings, and wakes the tasks that wait for them.
+    pub(super) fn update_findings(&self, update: impl FnOnce(&mut Findings)) {
+        update(&mut self.findings());
+        self.findings_changed.notify_waiters();
     }
 
-    /// Completes at the next change of the standing after this call.
-    pub(super) fn standing_changed(&self) -> Notified<'_> {
-        self.standing_changed.notified()
+    /// Completes at the next change of the findings after this call.
+    pub(super) fn findings_changed(&self) -> Notified<'_> {
+        self.findings_changed.notified()
     }
 
-    pub(super) fn set_chosen_at(&self, hold: u64) {
-        self.chosen_at.store(hold, Release);
+    pub(super) fn set_chosen_at(&self, pause: u64) {
+        self.chosen_at.store(pause, Release);
     }
 
-    pub(super) fn is_chosen_at(&self, hold: u64) -> bool {
-        self.chosen_at.load(Acquire) == hold
+    pub(super) fn is_chosen_at(&self, pause: u64) -> bool {
+        self.chosen_at.load(Acquire) == pause
     }
 
     pub(super) fn set_changed_at(&self, index: u64) {

@@ -6,7 +6,7 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::{
-    presence::Presence,
+    local_node::LocalNode,
     protocol::{self, Refusal},
 };
 use crate::{
@@ -27,24 +27,24 @@ pub(super) const MAX_REQUESTS: usize = 16;
 /// A node that takes longer to show that it is ready counts as not ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) async fn respond(presence: &Presence, request: Request) -> Result<protocol::Response, Refusal> {
-    let outcome = match presence.admin_requests.try_acquire() {
-        Ok(_permit) => carry_out(presence, request).await,
+pub(super) async fn respond(local: &LocalNode, request: Request) -> Result<protocol::Response, Refusal> {
+    let outcome = match local.admin_requests.try_acquire() {
+        Ok(_permit) => carry_out(local, request).await,
         Err(_) => Outcome::Failed("the node is answering too many such requests; try again".into()),
     };
     Ok(protocol::Response::Admin(Response { outcome: Some(outcome) }))
 }
 
-async fn carry_out(presence: &Presence, Request { cluster, member, action }: Request) -> Outcome {
-    let health = &presence.settings.health;
+async fn carry_out(local: &LocalNode, Request { cluster, member, action }: Request) -> Outcome {
+    let health = &local.settings.health;
     let refused = |why: &str| Outcome::Failed(why.to_owned());
 
     match action {
         None => refused("its release of quorate does not know this command"),
-        Some(Action::Status(())) => Outcome::Report(Box::new(report(presence).await)),
-        Some(_) if cluster != presence.state().cluster => refused("it belongs to another cluster now"),
-        Some(_) if member != presence.state().id => refused("another member answers at its address"),
-        Some(Action::Skip(place)) => skip(presence, &place).await.into(),
+        Some(Action::Status(())) => Outcome::Report(Box::new(report(local).await)),
+        Some(_) if cluster != local.state().cluster => refused("it belongs to another cluster now"),
+        Some(_) if member != local.state().id => refused("another member answers at its address"),
+        Some(Action::Skip(place)) => skip(local, &place).await.into(),
         Some(action) => match health.node() {
             Some(node) => {
                 info!(?action, "an operator has sent a request");
@@ -58,13 +58,13 @@ async fn carry_out(presence: &Presence, Request { cluster, member, action }: Req
     }
 }
 
-async fn report(presence: &Presence) -> Report {
-    let health = &presence.settings.health;
+async fn report(local: &LocalNode) -> Report {
+    let health = &local.settings.health;
     let details = async { health.node()?.details().await };
     let (status, is_ready, details) =
         tokio::join!(health.status(), timeout(READY_TIMEOUT, health.is_ready()), details);
 
-    let state = presence.state();
+    let state = local.state();
     let problems = status.problems.into_iter().map(|problem| ReportedProblem {
         kind: format!("{:?}", problem.kind),
         what: problem.what,
@@ -77,7 +77,7 @@ async fn report(presence: &Presence) -> Report {
     Report {
         cluster: state.cluster,
         id: state.id,
-        address: presence.settings.address(),
+        address: local.settings.address(),
         members: members.collect(),
         library: env!("CARGO_PKG_VERSION").to_owned(),
         release: health.release(),
@@ -91,11 +91,11 @@ async fn report(presence: &Presence) -> Report {
 }
 
 /// Makes the next start skip a step. The node must be stuck at that step: any other could have been acknowledged.
-async fn skip(presence: &Presence, place: &str) -> Result<String> {
-    let health = &presence.settings.health;
+async fn skip(local: &LocalNode, place: &str) -> Result<String> {
+    let health = &local.settings.health;
     let not_stuck = format!("it is not stuck at the step {place}");
     let Ok(place) = place.parse() else { return Err(Error::Refused(not_stuck)) };
-    let Some(dir) = presence.environment.disk.path() else { return Err(Error::Refused(not_stuck)) };
+    let Some(dir) = local.environment.disk.path() else { return Err(Error::Refused(not_stuck)) };
 
     if skip_file::read(&dir).contains(&place) {
         return Ok(String::new());

@@ -10,10 +10,10 @@ use super::{
     Waiting,
     address::Address,
     decide::{Step, decide, founder},
-    patrol,
-    presence::{Phase, Presence, Round},
+    local_node::{LocalNode, Phase, Round},
     protocol::{self, Answer, JOIN_TIMEOUT, Join, QUICK, Refusal, Request, Response, Status, Welcome},
     state::State,
+    watchdog,
 };
 use crate::{
     error::{Error, Result, Stopped},
@@ -25,32 +25,32 @@ use crate::{
 pub(super) type Attempt = Result<State, String>;
 
 /// Returns once the node file holds an identity and the plan for its store.
-pub(super) async fn enter(presence: &Presence) -> Result<()> {
-    draw_token(presence).await?;
+pub(super) async fn enter(local: &LocalNode) -> Result<()> {
+    draw_token(local).await?;
 
-    let has_peer_port = presence.environment.network.is_some();
-    if has_peer_port && presence.contacts().is_empty() {
-        // This node lists nobody, but a cluster may have a member at its address. That cluster's patrol calls within
+    let has_peer_port = local.environment.network.is_some();
+    if has_peer_port && local.contacts().is_empty() {
+        // This node lists nobody, but a cluster may have a member at its address. That cluster's watchdog calls within
         // this time, and the node then joins it instead of forming its own (decision 42).
-        sleep(patrol::INTERVAL * 3 / 2).await;
+        sleep(watchdog::INTERVAL * 3 / 2).await;
     }
 
     // A share or a bucket that hangs must not keep the node from joining.
     let planned = tokio::select! {
         biased;
-        error = look_for_backups(presence) => return Err(error),
-        planned = until_planned(presence) => planned?,
+        error = look_for_backups(local) => return Err(error),
+        planned = until_planned(local) => planned?,
     };
-    presence.commit(|state| *state = planned).await
+    local.commit(|state| *state = planned).await
 }
 
-async fn until_planned(presence: &Presence) -> Result<State> {
-    let mut waiting = Waiting::begin(&presence.settings);
+async fn until_planned(local: &LocalNode) -> Result<State> {
+    let mut waiting = Waiting::begin(&local.settings);
     loop {
-        match round(presence).await? {
+        match round(local).await? {
             Ok(planned) => return Ok(planned),
             Err(why) => {
-                presence.set_phase(Phase::Searching);
+                local.set_phase(Phase::Searching);
                 waiting.because(&why).await;
             }
         }
@@ -59,18 +59,18 @@ async fn until_planned(presence: &Presence) -> Result<State> {
 
 /// Lets an empty node form a cluster once it is known to have no backups. If it has some, its volume is probably not
 /// mounted. Returns only if it then has no peer to join either.
-async fn look_for_backups(presence: &Presence) -> Error {
-    let backups = presence.settings.backups.as_ref().filter(|_| presence.state().is_empty());
+async fn look_for_backups(local: &LocalNode) -> Error {
+    let backups = local.settings.backups.as_ref().filter(|_| local.state().is_empty());
     let Some(backups) = backups else { return pending().await };
 
     let place = loop {
         match backups.find().await {
             Ok(place) => break place,
             Err(why) => {
-                presence.lock().obstacle = Some(format!(
+                local.lock().obstacle = Some(format!(
                     "it forms no cluster before it has looked for the backups of an earlier one: {why}"
                 ));
-                sleep(patrol::INTERVAL).await;
+                sleep(watchdog::INTERVAL).await;
             }
         }
     };
@@ -80,23 +80,23 @@ async fn look_for_backups(presence: &Presence) -> Error {
             "{} is empty, but {place} holds the data of a cluster, so no new one is formed. If a volume is not \
              mounted, mount it. To restore that data, see \"Restore\" in the manual. To start over, give the nodes \
              another place for their backups, or move those away",
-            presence.environment.disk.describe()
+            local.environment.disk.describe()
         )
     });
-    presence.lock().obstacle.clone_from(&obstacle);
+    local.lock().obstacle.clone_from(&obstacle);
 
     match obstacle {
-        Some(why) if presence.contacts().is_empty() && presence.callers().is_empty() => Error::Start(why),
+        Some(why) if local.contacts().is_empty() && local.callers().is_empty() => Error::Start(why),
         Some(_) | None => pending().await,
     }
 }
 
 /// Gives an empty directory the token with which it claims to be empty.
-pub(super) async fn draw_token(presence: &Presence) -> Result<()> {
-    let token = presence.random();
-    let address = presence.settings.address();
+pub(super) async fn draw_token(local: &LocalNode) -> Result<()> {
+    let token = local.random();
+    let address = local.settings.address();
 
-    presence
+    local
         .commit(|state| {
             // A copy of the directory at another address must not share the token of the original.
             let needs_token = state.token == 0 || state.token_address != address;
@@ -112,10 +112,10 @@ const LISTED_BY_STRANGER: &str =
     "its cluster lists this node. Add it to this node's peers to join that, or take this node off its list";
 
 /// Probes the peers once and acts on their answers.
-async fn round(presence: &Presence) -> Result<Attempt> {
-    let round = presence.begin_round();
-    let contacts = presence.contacts();
-    let mut answers = presence.probe(contacts.iter().cloned().chain(presence.callers())).await;
+async fn round(local: &LocalNode) -> Result<Attempt> {
+    let round = local.begin_round();
+    let contacts = local.contacts();
+    let mut answers = local.probe(contacts.iter().cloned().chain(local.callers())).await;
 
     // The status of a caller that is not a contact counts only if it is a member that expects this node. If this node
     // has contacts, the caller also needs a leader: a cluster without one must not keep a whole peer list from forming
@@ -129,7 +129,7 @@ async fn round(presence: &Presence) -> Result<Attempt> {
     });
 
     // A caller that merely lists this node may be a test copy, so it must not take a node that lists others.
-    let own = presence.settings.advertise.as_ref();
+    let own = local.settings.advertise.as_ref();
     let has_record =
         |status: &Status| own.is_some_and(|own| status.members.iter().any(|it| own.belongs_to(it)));
     for (address, answer) in &mut answers {
@@ -139,18 +139,18 @@ async fn round(presence: &Presence) -> Result<Attempt> {
         }
     }
 
-    follow_answers(presence, round, &answers).await
+    follow_answers(local, round, &answers).await
 }
 
 /// Takes the step that follows from the answers of `round`.
-pub(super) async fn follow_answers(presence: &Presence, round: Round, answers: &[Answer]) -> Result<Attempt> {
-    let state = presence.state();
-    let obstacle = presence.lock().obstacle.clone();
-    let step = decide(&presence.settings, &state, obstacle.as_deref(), answers);
+pub(super) async fn follow_answers(local: &LocalNode, round: Round, answers: &[Answer]) -> Result<Attempt> {
+    let state = local.state();
+    let obstacle = local.lock().obstacle.clone();
+    let step = decide(&local.settings, &state, obstacle.as_deref(), answers);
 
     // A node must stop claiming to be empty before it enters a cluster.
     if matches!(step, Step::Found(_) | Step::Form(_) | Step::Join(..)) {
-        let may_act = presence.act(round);
+        let may_act = local.act(round);
         if !may_act {
             return Ok(Err("the cluster is being formed".into()));
         }
@@ -160,26 +160,26 @@ pub(super) async fn follow_answers(presence: &Presence, round: Round, answers: &
         Step::Wait(why) => Ok(Err(why)),
         Step::Stop(why) => {
             let is_copy = matches!(why, Stopped::Copy { .. });
-            presence.commit(|state| state.is_copy |= is_copy).await?;
+            local.commit(|state| state.is_copy |= is_copy).await?;
             Err(why.into())
         }
         Step::Found(planned) => {
             info!(cluster = %ClusterId(planned.cluster), node = planned.id, "the cluster was formed");
             Ok(Ok(*planned))
         }
-        Step::Form(tokens) => Ok(form(presence, tokens).await),
+        Step::Form(tokens) => Ok(form(local, tokens).await),
         Step::Join(cluster, sponsors) => {
             // The sponsor may remove the former id. If its response is lost, that removal must not stop this node.
-            presence.commit(|state| state.is_replacing = state.id != 0).await?;
-            join(presence, cluster, &sponsors, state.id).await
+            local.commit(|state| state.is_replacing = state.id != 0).await?;
+            join(local, cluster, &sponsors, state.id).await
         }
     }
 }
 
 /// Asks peers a second time whether they are empty and have these tokens. If all confirm, there was an instant,
 /// between the two rounds, at which none of them knew of any cluster.
-pub(super) async fn confirm_empty(presence: &Presence, tokens: Vec<(Address, u64)>) -> Result<(), String> {
-    let Some(network) = &presence.environment.network else { return Ok(()) };
+pub(super) async fn confirm_empty(local: &LocalNode, tokens: Vec<(Address, u64)>) -> Result<(), String> {
+    let Some(network) = &local.environment.network else { return Ok(()) };
 
     let requests = tokens.into_iter().map(|(address, token)| (address, Request::Confirm(token)));
     for (address, status) in protocol::ask_all(network, requests.collect(), QUICK).await {
@@ -189,12 +189,12 @@ pub(super) async fn confirm_empty(presence: &Presence, tokens: Vec<(Address, u64
 }
 
 /// Plans a new cluster of the listed peers, which have these tokens.
-async fn form(presence: &Presence, tokens: Vec<u64>) -> Attempt {
-    let settings = &presence.settings;
+async fn form(local: &LocalNode, tokens: Vec<u64>) -> Attempt {
+    let settings = &local.settings;
 
     // The first token is this node's own.
     let others = settings.others().cloned().zip(tokens.iter().copied().skip(1)).collect();
-    confirm_empty(presence, others).await?;
+    confirm_empty(local, others).await?;
 
     let record = |(id, address): (u64, &Address)| Record {
         id,
@@ -203,21 +203,21 @@ async fn form(presence: &Presence, tokens: Vec<u64>) -> Attempt {
     };
     let members = (1..).zip(&settings.peers).map(record).collect();
 
-    let cluster = presence.random();
+    let cluster = local.random();
     info!(cluster = %ClusterId(cluster), nodes = tokens.len(), "forming a new cluster");
     Ok(founder(cluster, tokens, 0, members))
 }
 
 /// Asks each of `sponsors` in turn for an id in `cluster`.
 pub(super) async fn join(
-    presence: &Presence,
+    local: &LocalNode,
     cluster: u64,
     sponsors: &[Address],
     former_id: u64,
 ) -> Result<Attempt> {
     let mut refusals = Vec::new();
     for sponsor in sponsors {
-        match ask_to_join(presence, sponsor, cluster, former_id).await {
+        match ask_to_join(local, sponsor, cluster, former_id).await {
             Ok(Welcome { id, voters: planned_voters, members, origin, avoided, timeline }) => {
                 info!(cluster = %ClusterId(cluster), node = id, "joining the cluster");
                 let planned = State {
@@ -243,20 +243,20 @@ pub(super) async fn join(
 }
 
 async fn ask_to_join(
-    presence: &Presence,
+    local: &LocalNode,
     sponsor: &Address,
     cluster: u64,
     former_id: u64,
 ) -> Result<Welcome, Refusal> {
-    let network = presence.environment.network.as_deref().ok_or("this node has no peer port")?;
+    let network = local.environment.network.as_deref().ok_or("this node has no peer port")?;
 
     // The sponsor probes the advertised address, and expects to find this number there.
-    let attempt = presence.random();
-    presence.set_phase(Phase::Busy(attempt));
+    let attempt = local.random();
+    local.set_phase(Phase::Busy(attempt));
 
     // The default name depends on the id, so the node publishes it later.
-    let name = presence.settings.name.clone().unwrap_or_default();
-    let record = Some(Record { name, ..presence.settings.record(0) });
+    let name = local.settings.name.clone().unwrap_or_default();
+    let record = Some(Record { name, ..local.settings.record(0) });
     let request = Request::Join(Join { cluster, attempt, record, former_id });
 
     match protocol::call(network, sponsor, request, JOIN_TIMEOUT + QUICK).await? {

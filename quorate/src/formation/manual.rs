@@ -16,7 +16,7 @@ use tracing::warn;
 
 use super::{
     AnyMember, RaftBuilder, Settings,
-    presence::Presence,
+    local_node::LocalNode,
     system::{self, STORE_CACHE},
     upgrade,
 };
@@ -113,12 +113,12 @@ async fn run(
         None => return Err(explain(&dir, &storage::Error::Missing { dir: dir.clone() })),
     };
     let environment = system::environment(dir.clone(), Contents::Nothing, None, None, None).await?;
-    let presence = Presence::load(settings, environment).await?;
+    let local = LocalNode::load(settings, environment).await?;
 
     // If the store cannot be read, opening it says why, and changes nothing.
     let needs_upgrade = matches!(RedbStore::needs_upgrade(&dir), Ok(true));
     if let Some(transport) = transport.as_ref().filter(|_| needs_upgrade) {
-        upgrade::until_configured_peers_have_stopped(&presence, transport).await;
+        upgrade::until_configured_peers_have_stopped(&local, transport).await;
     }
 
     // Opening can take seconds, during which the transport must keep answering peers.
@@ -134,7 +134,7 @@ async fn run(
     let has_backup = store.origin().is_some_and(|(_, fingerprint)| fingerprint != 0);
     let is_restored = has_backup || !store.former_clusters().is_empty();
 
-    let mut builder = runtime::Node::builder(id).with_config(presence.settings.config.clone()).store(store);
+    let mut builder = runtime::Node::builder(id).with_config(local.settings.config.clone()).store(store);
     if let Some(transport) = transport {
         builder = builder.transport(transport);
     }
@@ -145,10 +145,10 @@ async fn run(
         Ok(metadata) => Some(NewStore { may_be_registered: metadata.len() > 0, marker: Some(marker) }),
         Err(_) => None,
     };
-    options.max_learners = presence.settings.max_learners;
+    options.max_learners = local.settings.max_learners;
 
     let client = Client { node, cluster: options.cluster, registry };
-    let mut member = AnyMember::supervised(presence, client, options, Some(Arc::from(dir)));
+    let mut member = AnyMember::supervised(local, client, options, Some(Arc::from(dir)));
     member.is_restored = is_restored;
     Ok(member)
 }

@@ -25,13 +25,13 @@
 //! | `enter` | Probes the peers and carries out those decisions |
 //! | `restore` | Creates the store from a backup instead |
 //! | `manual` | Starts a member whose id the operator assigns instead |
-//! | `sponsor` | Admits a joining node, on any member |
+//! | `admission` | Admits a joining node, on any member |
 //! | `moved` | Keeps a directory at a new address, which may be a copy, from harming the original (decision 42) |
 //! | `pending` | Keeps a restored or recovered node from serving beside another cluster (decision 66) |
-//! | `meeting` | Decides whether a member stops for another cluster |
-//! | `presence`, `respond` | This node's durable state and phase, and its answers to peers |
+//! | `other_cluster` | Decides whether a member stops for another cluster |
+//! | `local_node`, `respond` | This node's durable state and phase, and its answers to peers |
 //! | `admin` | Its answers to operators, and their calls |
-//! | `running`, `patrol` | The running node's tasks, and its checks on its peers |
+//! | `running`, `watchdog` | The running node's tasks, and its checks on its peers |
 //! | `credentials` | Loads the credentials again when their files change |
 //! | `survey` | Asks the other members for their clocks and commit indexes |
 //! | `wall_clock`, `reading` | Confirm the time with those clocks (decision 48) |
@@ -40,21 +40,20 @@
 
 pub(crate) mod address;
 pub(crate) mod admin;
+mod admission;
 mod credentials;
 mod decide;
 mod enter;
+mod local_node;
 pub(crate) mod manual;
-mod meeting;
 mod moved;
-mod patrol;
+mod other_cluster;
 mod pending;
-mod presence;
 mod protocol;
 mod reading;
 mod respond;
 mod restore;
 mod running;
-mod sponsor;
 mod start;
 pub(crate) mod state;
 mod store;
@@ -62,6 +61,7 @@ mod survey;
 pub(crate) mod system;
 mod upgrade;
 mod wall_clock;
+mod watchdog;
 
 use std::{fmt::Debug, path::PathBuf, sync::Arc, time::Duration};
 
@@ -72,7 +72,7 @@ use tracing::{info, warn};
 use crate::{
     env::{BoxedFuture, Health},
     error::{Error, Result},
-    members::{Record, control::Seats},
+    members::{Record, control::StandbyRule},
     settings::Trust,
 };
 use address::Address;
@@ -119,7 +119,7 @@ pub(crate) struct Settings {
     pub(crate) client_urls: Vec<String>,
     pub(crate) join_only: bool,
     pub(crate) max_learners: usize,
-    pub(crate) seats: Seats,
+    pub(crate) standby_rule: StandbyRule,
     pub(crate) config: NodeConfig,
     /// The [`Record::protocol`] and the [`Record::app_version`] of this node's release.
     pub(crate) protocol: u32,
@@ -244,7 +244,7 @@ impl Settings {
             client_urls: Vec::new(),
             join_only: false,
             max_learners: 1,
-            seats: Seats {
+            standby_rule: StandbyRule {
                 voters: usize::MAX,
                 forget_after: None,
                 election_timeout: NodeConfig::default().election_timeout,

@@ -9,7 +9,7 @@ use quorate_core::NodeId;
 use super::{
     Settings, Waiting,
     address::Address,
-    presence::Presence,
+    local_node::LocalNode,
     protocol::{Answer, Status, statuses},
     state::State,
 };
@@ -107,17 +107,17 @@ pub(super) fn refuse_known_copy(settings: &Settings, state: &State) -> Result<()
 }
 
 /// Returns once a node that has moved may use its id. Fails if that id still runs at the former address.
-pub(super) async fn until_vacated(presence: &Presence) -> Result<()> {
-    let mut waiting = Waiting::begin(&presence.settings);
+pub(super) async fn until_vacated(local: &LocalNode) -> Result<()> {
+    let mut waiting = Waiting::begin(&local.settings);
 
     // A store that has just been restored is a single node, which probes its peers anyway, while it is pending.
-    let is_restored = presence.state().origin != 0 && presence.state().members.is_empty();
-    while presence.lock().has_moved && !is_restored {
-        let state = presence.state();
-        let answers = presence.probe(presence.contacts()).await;
+    let is_restored = local.state().origin != 0 && local.state().members.is_empty();
+    while local.lock().has_moved && !is_restored {
+        let state = local.state();
+        let answers = local.probe(local.contacts()).await;
 
         if let Some(copy) = found_original(&state, &answers) {
-            presence.commit(|state| state.is_copy = true).await?;
+            local.commit(|state| state.is_copy = true).await?;
             return Err(copy.into());
         }
 

@@ -11,7 +11,7 @@ use super::{
     Waiting,
     address::Address,
     enter::join,
-    presence::{Phase, Presence, Stage},
+    local_node::{LocalNode, Phase, Stage},
     protocol::{Answer, OUTDATED, Status, statuses},
     state::State,
 };
@@ -40,44 +40,43 @@ pub(super) const fn is_pending(state: &State, list: &MemberList) -> bool {
 }
 
 /// Returns `None` once the timeline has begun, or the node's new state once a cluster from the same backup has admitted it.
-pub(super) async fn run(presence: &Presence, client: &Client, list: &MemberList) -> Result<Option<State>> {
-    let mut waiting = Waiting::begin(&presence.settings);
-    presence.lock().stage = Stage::Pending;
+pub(super) async fn run(local: &LocalNode, client: &Client, list: &MemberList) -> Result<Option<State>> {
+    let mut waiting = Waiting::begin(&local.settings);
+    local.lock().stage = Stage::Pending;
 
     let is_import = list.cluster == 0;
     if !is_import {
-        while now(presence) < EARLIEST_TIME {
+        while now(local) < EARLIEST_TIME {
             waiting
                 .because("its clock is not set, and a restored cluster takes its numbers from the time")
                 .await;
         }
-        if presence.environment.network.is_some() {
-            presence.settings.health.waiting("it listens for the cluster that it replaces");
+        if local.environment.network.is_some() {
+            local.settings.health.waiting("it listens for the cluster that it replaces");
             sleep(LISTENING).await;
         }
     }
 
-    let time = now(presence);
-    presence.commit(|state| state.requested_at = Some(state.requested_at.unwrap_or(time))).await?;
+    let time = now(local);
+    local.commit(|state| state.requested_at = Some(state.requested_at.unwrap_or(time))).await?;
 
     loop {
-        let callers = presence.callers();
-        let contacts = presence.contacts();
-        let answers =
-            presence.probe(contacts.iter().chain(&callers).chain(&presence.awaited()).cloned()).await;
+        let callers = local.callers();
+        let contacts = local.contacts();
+        let answers = local.probe(contacts.iter().chain(&callers).chain(&local.awaited()).cloned()).await;
 
-        let state = presence.state();
+        let state = local.state();
         let own =
-            Pending { state: &state, list, address: presence.settings.advertise.as_ref(), contacts, callers };
+            Pending { state: &state, list, address: local.settings.advertise.as_ref(), contacts, callers };
         let verdicts: Vec<_> =
             answers.iter().map(|answer| (&answer.0, own.judge(answer, &answers))).collect();
 
         let blocking =
             verdicts.iter().filter(|(_, it)| matches!(it, Verdict::Blocks(_) | Verdict::Admits(_)));
-        presence.await_peers(blocking.map(|(address, _)| *address)).await?;
+        local.await_peers(blocking.map(|(address, _)| *address)).await?;
 
         match verdicts.into_iter().max_by(|a, b| a.1.cmp(&b.1)) {
-            Some((peer, Verdict::Admits(cluster))) => match give_way(presence, peer, cluster).await? {
+            Some((peer, Verdict::Admits(cluster))) => match give_way(local, peer, cluster).await? {
                 Ok(planned) => return Ok(Some(State { abandoned: state.cluster, ..planned })),
                 Err(why) => waiting.because(&why).await,
             },
@@ -86,8 +85,8 @@ pub(super) async fn run(presence: &Presence, client: &Client, list: &MemberList)
             }
             // A caller that this round has not probed may have found this node pending, and may be about to begin.
             Some((_, Verdict::Clear)) | None => {
-                if presence.begin_unless_called(&own.callers) {
-                    begin(presence, client, &mut waiting).await?;
+                if local.begin_unless_called(&own.callers) {
+                    begin(local, client, &mut waiting).await?;
                     return Ok(None);
                 }
             }
@@ -95,30 +94,30 @@ pub(super) async fn run(presence: &Presence, client: &Client, list: &MemberList)
     }
 }
 
-fn now(presence: &Presence) -> u64 {
-    micros(presence.environment.clock.wall())
+fn now(local: &LocalNode) -> u64 {
+    micros(local.environment.clock.wall())
 }
 
 /// Asks to join the cluster that was restored from the same backup.
-async fn give_way(presence: &Presence, peer: &Address, cluster: u64) -> Result<Result<State, String>> {
+async fn give_way(local: &LocalNode, peer: &Address, cluster: u64) -> Result<Result<State, String>> {
     // If the response is lost, that cluster has a member at this address.
-    presence.commit(|state| state.is_replacing = true).await?;
+    local.commit(|state| state.is_replacing = true).await?;
 
-    let attempt = join(presence, cluster, std::slice::from_ref(peer), 0).await?;
+    let attempt = join(local, cluster, std::slice::from_ref(peer), 0).await?;
     if attempt.is_ok() {
         warn!("{peer} has restored the same data, so this node joins its cluster {}", ClusterId(cluster));
     } else {
         // The request has made the node busy.
-        presence.set_phase(Phase::Member(None));
+        local.set_phase(Phase::Member(None));
     }
     Ok(attempt)
 }
 
 /// Commits the entry that begins the timeline.
-async fn begin(presence: &Presence, client: &Client, waiting: &mut Waiting) -> Result<()> {
+async fn begin(local: &LocalNode, client: &Client, waiting: &mut Waiting) -> Result<()> {
     loop {
-        let now = now(presence);
-        let beginning = Beginning { requested_at: presence.state().requested_at.unwrap_or(now), now };
+        let now = now(local);
+        let beginning = Beginning { requested_at: local.state().requested_at.unwrap_or(now), now };
         let status = client.node.status().await.map_err(Stopped::Runtime)?;
         let has_begun = client.initialize(&status.raft, beginning).await;
         if !has_begun {
@@ -134,7 +133,7 @@ async fn begin(presence: &Presence, client: &Client, waiting: &mut Waiting) -> R
         }
         info!(cluster = %ClusterId(client.cluster), timeline = timeline.number, "the restored or recovered cluster begins");
 
-        presence.commit(|state| state.begin(timeline)).await?;
+        local.commit(|state| state.begin(timeline)).await?;
         return Ok(());
     }
 }

@@ -10,7 +10,7 @@ use super::{
     Settings,
     address::{Address, MAX_PEERS},
     admin,
-    presence::{CALLER_LIFETIME, Inner, Phase, Presence, Stage},
+    local_node::{CALLER_LIFETIME, Inner, LocalNode, Phase, Stage},
     protocol::{self, Caller, Join, Refusal, Request, RequestFrame, Response, Status, Welcome},
 };
 use crate::members::control::micros;
@@ -21,69 +21,69 @@ const HOLDER_TIMEOUT: Duration = Duration::from_millis(1200);
 /// How long a read of the member list may take. Together with [`HOLDER_TIMEOUT`], it must fit in the caller's wait.
 const READ_TIMEOUT: Duration = Duration::from_millis(600);
 
-pub(super) async fn respond(presence: &Presence, request: Bytes) -> Result<Response, Refusal> {
+pub(super) async fn respond(local: &LocalNode, request: Bytes) -> Result<Response, Refusal> {
     let RequestFrame { request, version } = RequestFrame::decode(request).unwrap_or_default();
     match request {
         Some(_) if version < protocol::VERSION => Err(protocol::NEWER.into()),
-        Some(Request::Probe(caller)) => Ok(Response::Status(answer_probe(presence, &caller).await)),
-        Some(Request::Confirm(token)) => answer_confirm(presence, token).map(Response::Status),
-        Some(Request::Join(join)) => answer_join(presence, join).await.map(Response::Welcome),
-        Some(Request::Admin(request)) => admin::respond(presence, request).await,
+        Some(Request::Probe(caller)) => Ok(Response::Status(answer_probe(local, &caller).await)),
+        Some(Request::Confirm(token)) => answer_confirm(local, token).map(Response::Status),
+        Some(Request::Join(join)) => answer_join(local, join).await.map(Response::Welcome),
+        Some(Request::Admin(request)) => admin::respond(local, request).await,
         None => Err("it runs a release that does not know this request".into()),
     }
 }
 
 /// Answers the second round of a formation or a restore.
-fn answer_confirm(presence: &Presence, token: u64) -> Result<Status, Refusal> {
-    let mut inner = presence.lock();
-    let status = status(&presence.settings, &inner);
+fn answer_confirm(local: &LocalNode, token: u64) -> Result<Status, Refusal> {
+    let mut inner = local.lock();
+    let status = status(&local.settings, &inner);
     if token == 0 || status.token != token {
         return Err("it is no longer the empty node that answered".into());
     }
 
-    // This invalidates the answers that the node is collecting itself. See `Presence::act`.
+    // This invalidates the answers that the node is collecting itself. See `LocalNode::act`.
     inner.confirmations += 1;
     Ok(status)
 }
 
-async fn answer_join(presence: &Presence, join: Join) -> Result<Welcome, Refusal> {
-    let Phase::Member(Some(sponsor)) = presence.lock().phase.clone() else {
+async fn answer_join(local: &LocalNode, join: Join) -> Result<Welcome, Refusal> {
+    let Phase::Member(Some(sponsor)) = local.lock().phase.clone() else {
         return Err("it is not running as a member yet".into());
     };
-    if presence.lock().has_moved {
+    if local.lock().has_moved {
         // This node does not yet know all the addresses that the new member must avoid.
         return Err("it has yet to publish its new address".into());
     }
 
     let welcome = sponsor.admit(join).await?;
-    let state = presence.state();
+    let state = local.state();
     Ok(Welcome { origin: state.origin, avoided: state.avoided, timeline: state.timeline, ..welcome })
 }
 
-async fn answer_probe(presence: &Presence, caller: &Caller) -> Status {
+async fn answer_probe(local: &LocalNode, caller: &Caller) -> Status {
     // Note the caller before reading the status. If the caller then hears that this node does not serve yet,
-    // `Presence::begin_unless_called` is sure to see that caller.
-    note_caller(&mut presence.lock(), caller);
-    let mut status = status(&presence.settings, &presence.lock());
+    // `LocalNode::begin_unless_called` is sure to see that caller.
+    note_caller(&mut local.lock(), caller);
+    let mut status = status(&local.settings, &local.lock());
 
-    status.wall_time = micros(presence.environment.clock.wall());
-    if let Some(confirmed) = presence.witnessed_time(None) {
+    status.wall_time = micros(local.environment.clock.wall());
+    if let Some(confirmed) = local.witnessed_time(None) {
         status.confirmed_time = micros(confirmed.time);
         status.confirmed_lead = micros(confirmed.time - confirmed.earliest);
         status.confirmed_lag = micros(confirmed.latest - confirmed.time);
     }
 
     if caller.is_pending {
-        add_raft_status(presence, &mut status).await;
+        add_raft_status(local, &mut status).await;
     }
 
     // An anonymous probe has no address.
     let Ok(address) = Address::parse(&caller.address) else { return status };
-    status.knows_caller = presence.contacts().contains(&address);
+    status.knows_caller = local.contacts().contains(&address);
 
     let has_id_in_this_cluster = caller.cluster == status.cluster && caller.id != 0;
     if has_id_in_this_cluster {
-        report_on_id(presence, caller, address, &mut status).await;
+        report_on_id(local, caller, address, &mut status).await;
     }
     status
 }
@@ -91,13 +91,13 @@ async fn answer_probe(presence: &Presence, caller: &Caller) -> Status {
 /// Adds to `status` what this node knows about the caller's id: whether it was removed, or is in use elsewhere.
 ///
 /// A node without a usable store does this too, because it may need the caller for a quorum.
-async fn report_on_id(presence: &Presence, caller: &Caller, address: Address, status: &mut Status) {
-    let state = presence.state();
+async fn report_on_id(local: &LocalNode, caller: &Caller, address: Address, status: &mut Status) {
+    let state = local.state();
     let record = state.member(caller.id);
     let is_new_address = record.is_none_or(|record| !address.belongs_to(record));
     let former_address = record.filter(|_| is_new_address).and_then(|record| Address::all_of(record).next());
 
-    let phase = presence.lock().phase.clone();
+    let phase = local.lock().phase.clone();
     if let Phase::Member(Some(sponsor)) = phase {
         status.is_caller_removed = sponsor.was_removed(caller.id, &address);
         status.is_caller_connected = is_new_address && sponsor.is_connected(caller.id);
@@ -123,17 +123,17 @@ async fn report_on_id(presence: &Presence, caller: &Caller, address: Address, st
 
     // If the id still answers at its former address, the caller is a copy (decision 42).
     if let Some(former) = former_address
-        && presence.may_contact(caller.id, &former)
+        && local.may_contact(caller.id, &former)
     {
-        let is_held = is_held_at(presence, &former, caller).await;
+        let is_held = is_held_at(local, &former, caller).await;
         if is_held {
             status.holder = former.to_string();
         }
     }
 }
 
-async fn add_raft_status(presence: &Presence, status: &mut Status) {
-    let Phase::Member(Some(sponsor)) = presence.lock().phase.clone() else { return };
+async fn add_raft_status(local: &LocalNode, status: &mut Status) {
+    let Phase::Member(Some(sponsor)) = local.lock().phase.clone() else { return };
     let Ok(Some(raft)) = timeout(READ_TIMEOUT, sponsor.raft_status()).await else { return };
 
     status.voters = raft.membership.voters().iter().map(|id| id.0).collect();
@@ -155,8 +155,8 @@ fn note_caller(inner: &mut Inner, caller: &Caller) {
 }
 
 /// Returns whether a node other than the caller answers at `address` with the caller's id.
-async fn is_held_at(presence: &Presence, address: &Address, caller: &Caller) -> bool {
-    let Some(network) = presence.environment.network.as_deref() else { return false };
+async fn is_held_at(local: &LocalNode, address: &Address, caller: &Caller) -> bool {
+    let Some(network) = local.environment.network.as_deref() else { return false };
     let probe = protocol::ask(network, address, Request::Probe(Caller::default()));
     let Ok(Ok(found)) = timeout(HOLDER_TIMEOUT, probe).await else { return false };
 
@@ -205,7 +205,7 @@ mod tests {
     use quorate_runtime_tokio::BoxFuture;
 
     use super::{
-        super::{presence::Sponsor, system},
+        super::{local_node::Sponsor, system},
         *,
     };
 
@@ -265,8 +265,8 @@ mod tests {
         )
         .await
         .unwrap();
-        let presence = Presence::load(Settings::for_test("a:1", "a:1,b:1"), environment).await.unwrap();
-        presence.update(|state| (state.cluster, state.id) = (7, 1)).await.unwrap();
+        let local = LocalNode::load(Settings::for_test("a:1", "a:1,b:1"), environment).await.unwrap();
+        local.update(|state| (state.cluster, state.id) = (7, 1)).await.unwrap();
         let caller = Caller { address: "b:1".into(), cluster: 7, id: 2, ..Caller::default() };
 
         for (read, has_leader, is_removed) in [
@@ -275,8 +275,8 @@ mod tests {
             ((None, Duration::ZERO), false, false),
             ((Some(false), READ_TIMEOUT * 2), false, false),
         ] {
-            presence.set_phase(Phase::Member(Some(Arc::new(StaleSample { read }))));
-            let status = answer_probe(&presence, &caller).await;
+            local.set_phase(Phase::Member(Some(Arc::new(StaleSample { read }))));
+            let status = answer_probe(&local, &caller).await;
             assert_eq!((status.has_leader, status.is_caller_removed), (has_leader, is_removed), "{read:?}");
         }
     }

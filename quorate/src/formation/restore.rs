@@ -15,7 +15,7 @@ use tracing::info;
 use super::{
     Waiting,
     enter::{confirm_empty, draw_token, follow_answers},
-    presence::{Phase, Presence, Round},
+    local_node::{LocalNode, Phase, Round},
     protocol::{Answer, statuses},
 };
 use crate::{
@@ -24,31 +24,27 @@ use crate::{
 };
 
 /// Checks that a node that has data descends from `backup`.
-pub(super) fn check_origin(presence: &Presence, backup: &Verified) -> Result<()> {
-    if presence.state().origin == backup.fingerprint {
+pub(super) fn check_origin(local: &LocalNode, backup: &Verified) -> Result<()> {
+    if local.state().origin == backup.fingerprint {
         return Ok(());
     }
     Err(backup.refusal(
-        &format_args!("{} already holds other data", presence.environment.disk.describe()),
+        &format_args!("{} already holds other data", local.environment.disk.describe()),
         "Restore into an empty directory, or remove `restore` to keep the data",
     ))
 }
 
 /// Returns once this empty node has restored the backup, or has been admitted by a peer that did.
-pub(super) async fn restore_or_join(
-    presence: &Presence,
-    backup: &Verified,
-    machine: AnyMachine,
-) -> Result<()> {
+pub(super) async fn restore_or_join(local: &LocalNode, backup: &Verified, machine: AnyMachine) -> Result<()> {
     let archive = backup.check_with(machine).await?;
-    presence.lock().restores = backup.fingerprint;
-    draw_token(presence).await?;
+    local.lock().restores = backup.fingerprint;
+    draw_token(local).await?;
 
-    let own_address = presence.settings.address();
-    let mut waiting = Waiting::begin(&presence.settings);
+    let own_address = local.settings.address();
+    let mut waiting = Waiting::begin(&local.settings);
     loop {
-        let round = presence.begin_round();
-        let mut answers = presence.probe(presence.contacts()).await;
+        let round = local.begin_round();
+        let mut answers = local.probe(local.contacts()).await;
 
         // An alias in the peer list can lead a node to itself.
         answers.retain(|(_, status)| !status.as_ref().is_ok_and(|status| status.address == own_address));
@@ -57,50 +53,50 @@ pub(super) async fn restore_or_join(
         // After that check, any member among the peers runs a cluster from the same backup.
         let is_restored_elsewhere = statuses(&answers).any(|(_, status)| status.id != 0);
         let why = if is_restored_elsewhere {
-            match follow_answers(presence, round, &answers).await? {
-                Ok(planned) => return presence.commit(|state| *state = planned).await,
+            match follow_answers(local, round, &answers).await? {
+                Ok(planned) => return local.commit(|state| *state = planned).await,
                 Err(why) => why,
             }
         } else {
-            match claim(presence, round, &answers).await {
-                Ok(()) => return create_store(presence, backup, archive).await,
+            match claim(local, round, &answers).await {
+                Ok(()) => return create_store(local, backup, archive).await,
                 Err(why) => why,
             }
         };
 
-        presence.set_phase(Phase::Searching);
+        local.set_phase(Phase::Searching);
         waiting.because(&why).await;
     }
 }
 
 /// Obtains the right to restore the backup, or returns why this node must wait.
-async fn claim(presence: &Presence, round: Round, answers: &[Answer]) -> Result<(), String> {
+async fn claim(local: &LocalNode, round: Round, answers: &[Answer]) -> Result<(), String> {
     if let Some(why) = answers.iter().find_map(doubt) {
         return Err(format!("the backup is restored once all peers are known to be empty, and {why}"));
     }
 
     // The lowest address goes first, so that the nodes do not keep blocking each other.
-    let own_address = presence.settings.address();
+    let own_address = local.settings.address();
     let earlier = statuses(answers).find(|(_, status)| status.restores != 0 && status.address < own_address);
     if let Some((address, _)) = earlier {
         return Err(format!("{address} is about to restore the backup"));
     }
 
-    let may_act = presence.act(round);
+    let may_act = local.act(round);
     if !may_act {
         return Err("a peer is about to create the cluster".into());
     }
 
     let tokens = statuses(answers).map(|(address, status)| (address.clone(), status.token));
-    confirm_empty(presence, tokens.collect()).await
+    confirm_empty(local, tokens.collect()).await
 }
 
-async fn create_store(presence: &Presence, backup: &Verified, archive: ArchiveReader) -> Result<()> {
+async fn create_store(local: &LocalNode, backup: &Verified, archive: ArchiveReader) -> Result<()> {
     // The cluster gets a new id, because the old cluster's nodes may still run, with writes that the backup lacks.
-    let cluster = presence.random();
+    let cluster = local.random();
     let identity = Identity { cluster: cluster.into(), node: NodeId(1) };
 
-    let disk = &presence.environment.disk;
+    let disk = &local.environment.disk;
     let restored = disk.restore(identity, archive).await;
     restored.map_err(|error| Error::Start(format!("{}: {error}", disk.describe())))?;
 

@@ -21,9 +21,9 @@ use tracing::warn;
 use super::{
     Survey,
     address::Address,
-    manual, patrol,
-    presence::{Phase, Presence},
-    sponsor::Admission,
+    admission::Admission,
+    local_node::{LocalNode, Phase},
+    manual, watchdog,
 };
 use crate::{
     error::{Error, Result, Stopped},
@@ -45,7 +45,7 @@ pub(crate) const REMINDER: Duration = Duration::from_secs(10);
 pub(crate) struct AnyMember {
     pub(crate) client: Client,
     transport: Option<Arc<dyn PeerControl>>,
-    presence: Arc<Presence>,
+    local: Arc<LocalNode>,
     /// Whether the member list had this node's record before this start.
     had_published: bool,
     is_manual: bool,
@@ -60,40 +60,40 @@ pub(crate) struct AnyMember {
 impl AnyMember {
     /// Starts the tasks of a member whose Raft node runs, and lets it admit other nodes.
     pub(super) fn new(
-        presence: &Arc<Presence>,
+        local: &Arc<LocalNode>,
         client: Client,
         transport: Option<Arc<dyn PeerControl>>,
     ) -> Self {
-        let state = presence.state();
+        let state = local.state();
         let mut known = state.members.clone();
         known.retain(|member| member.id != state.id);
-        known.push(presence.settings.record(state.id));
+        known.push(local.settings.record(state.id));
 
         let had_published = state.member(state.id).is_some_and(|own| own.protocol > 0);
 
         let peers = transport.clone().map_or(Peers::None, Peers::Managed);
         let mut options = Options::new(state.cluster, known.clone(), peers);
-        options.max_learners = presence.settings.max_learners;
+        options.max_learners = local.settings.max_learners;
         options.is_admitted = true;
-        options.seats = Some(presence.settings.seats);
+        options.standby_rule = Some(local.settings.standby_rule);
         options.cached = state.members;
-        keep_addresses(&mut options, presence);
-        let member = Self { had_published, ..Self::supervised(presence.clone(), client, options, None) };
+        keep_addresses(&mut options, local);
+        let member = Self { had_published, ..Self::supervised(local.clone(), client, options, None) };
 
-        if let Some(network) = presence.environment.network.clone()
+        if let Some(network) = local.environment.network.clone()
             && let Some(transport) = transport
         {
             let client = member.client.clone();
             let views = member.views.clone();
             let sponsor = Admission { client, network, transport, views, known, turn: Mutex::default() };
-            presence.set_phase(Phase::Member(Some(Arc::new(sponsor))));
+            local.set_phase(Phase::Member(Some(Arc::new(sponsor))));
         }
         member
     }
 
     /// Starts the controllers and the supervisor. `manual` is the directory of a [manual] member.
     pub(super) fn supervised(
-        presence: Arc<Presence>,
+        local: Arc<LocalNode>,
         client: Client,
         mut options: Options,
         manual: Option<Arc<Path>>,
@@ -103,7 +103,7 @@ impl AnyMember {
             Peers::None | Peers::External => None,
         };
         let is_manual = manual.is_some();
-        options.clock = Some(presence.environment.clock.clone());
+        options.clock = Some(local.environment.clock.clone());
         let controllers = Controllers::start_with(&client, options);
         let views = controllers.views.clone();
         let problems = controllers.problems.clone();
@@ -111,7 +111,7 @@ impl AnyMember {
         let (report, stopped) = watch::channel(None);
         let mut supervisor = JoinSet::new();
         supervisor.spawn(supervise(
-            presence.clone(),
+            local.clone(),
             client.clone(),
             transport.clone(),
             controllers,
@@ -122,7 +122,7 @@ impl AnyMember {
         Self {
             client,
             transport,
-            presence,
+            local,
             had_published: false,
             is_manual,
             is_restored: false,
@@ -169,29 +169,29 @@ impl AnyMember {
     pub(crate) async fn shutdown(&self) {
         self.raft().shutdown().await;
         self.stopped().await;
-        self.presence.close().await;
+        self.local.close().await;
     }
 
     /// Removes the [hash](crate::legacy::RecordedHash) from the node file. After a failure, the next start does.
     pub(crate) async fn forget_recorded_hash(&self) {
-        let _still_valid = self.presence.update(|state| state.recorded_hash = None).await;
+        let _still_valid = self.local.update(|state| state.recorded_hash = None).await;
     }
 
     pub(crate) fn disk(&self) -> Arc<dyn crate::env::Disk> {
-        self.presence.environment.disk.clone()
+        self.local.environment.disk.clone()
     }
 
     pub(crate) fn has_run_before(&self) -> bool {
-        self.presence.has_run_before
+        self.local.has_run_before
     }
 
     /// Returns the node's directory, unless it is simulated.
     pub(crate) fn dir(&self) -> Option<PathBuf> {
-        self.presence.environment.disk.path()
+        self.local.environment.disk.path()
     }
 
     pub(crate) fn survey(&self) -> Survey {
-        Survey(self.presence.clone())
+        Survey(self.local.clone())
     }
 
     /// Returns a channel that holds the reason once the node has stopped.
@@ -202,7 +202,7 @@ impl AnyMember {
     pub(crate) async fn until_ready(&self) -> Result<(), Stopped> {
         let mut views = self.views.clone();
         let id = self.raft().id();
-        let own = self.presence.settings.record(id.0);
+        let own = self.local.settings.record(id.0);
 
         loop {
             let ready = views
@@ -213,9 +213,8 @@ impl AnyMember {
                 // The channel of views closes when the node stops.
                 Ok(false) => return Err(self.stopped().await),
                 Err(_elapsed) => {
-                    let why = self
-                        .presence
-                        .explain(&"this node is waiting to catch up with a quorum of its cluster");
+                    let why =
+                        self.local.explain(&"this node is waiting to catch up with a quorum of its cluster");
                     warn!(node = %id, "{why}");
                 }
             }
@@ -271,27 +270,27 @@ fn has_joined(membership: &Membership, id: NodeId) -> bool {
 }
 
 /// Makes the controllers store the members in the node file, and dial only those that this node may contact.
-fn keep_addresses(options: &mut Options, presence: &Arc<Presence>) {
+fn keep_addresses(options: &mut Options, local: &Arc<LocalNode>) {
     let saved = Arc::new(Notify::new());
-    if presence.lock().has_moved {
+    if local.lock().has_moved {
         // Publish the new address only after the first save. Until the list shows the move, a save records the members
         // that this node must avoid: see `moved::remember`.
         let saved = saved.clone();
         options.publish_after = Some(Box::pin(async move { saved.notified().await }));
     }
 
-    let saver = presence.clone();
+    let saver = local.clone();
     options.save = Some(Arc::new(move |members| {
-        let presence = saver.clone();
+        let local = saver.clone();
         let saved = saved.clone();
         Box::pin(async move {
-            presence.remember(members).await?;
+            local.remember(members).await?;
             saved.notify_one();
             Ok(())
         })
     }));
 
-    let filter = presence.clone();
+    let filter = local.clone();
     options.may_dial = Some(Arc::new(move |id, url| {
         Address::parse(url).is_ok_and(|address| filter.may_contact(id, &address))
     }));
@@ -308,7 +307,7 @@ impl fmt::Debug for AnyMember {
 
 /// Runs until the node stops or must be stopped, and reports why.
 async fn supervise(
-    presence: Arc<Presence>,
+    local: Arc<LocalNode>,
     client: Client,
     transport: Option<Arc<dyn PeerControl>>,
     controllers: Controllers,
@@ -316,11 +315,11 @@ async fn supervise(
     report: watch::Sender<Option<Stopped>>,
 ) {
     let raft = &client.node;
-    let patrol = async {
+    let watchdog = async {
         let mut supervisor = Supervisor::new(&controllers.problems, "looks for copies and other clusters");
         loop {
-            let patrol = patrol::run(&presence, &client, transport.as_deref(), &controllers);
-            if let Some(reason) = supervisor.run(patrol).await {
+            let watchdog = watchdog::run(&local, &client, transport.as_deref(), &controllers);
+            if let Some(reason) = supervisor.run(watchdog).await {
                 return reason;
             }
         }
@@ -328,18 +327,18 @@ async fn supervise(
 
     let reason = tokio::select! {
         biased;
-        stopped = raft.stopped() => explain_raft_stop(&presence, raft, stopped, manual.is_some()),
+        stopped = raft.stopped() => explain_raft_stop(&local, raft, stopped, manual.is_some()),
         expelled = controllers.expelled() => match &manual {
             Some(dir) => manual::stop_reason(dir, raft.id(), expelled),
             None => Stopped::Removed(raft.id()),
         },
-        reason = patrol => reason,
+        reason = watchdog => reason,
     };
 
     if manual.is_none() && !matches!(reason, Stopped::Runtime(_)) {
         warn!("{reason}");
     }
-    presence.set_phase(Phase::Busy(0));
+    local.set_phase(Phase::Busy(0));
     report.send_replace(Some(reason));
     drop(controllers);
     raft.shutdown().await;
@@ -347,7 +346,7 @@ async fn supervise(
 
 /// Returns the reason to report when the Raft node has stopped by itself or was shut down.
 fn explain_raft_stop(
-    presence: &Presence,
+    local: &LocalNode,
     raft: &runtime::Node<AnyMachine>,
     stopped: runtime::Stopped,
     is_manual: bool,
@@ -359,7 +358,7 @@ fn explain_raft_stop(
     }
 
     if let StopReason::Storage(why) = &stopped.why {
-        let why = StopReason::Storage(presence.explain(why).into());
+        let why = StopReason::Storage(local.explain(why).into());
         return Stopped::Runtime(runtime::Stopped { why });
     }
     Stopped::Runtime(stopped)

@@ -11,11 +11,10 @@ use super::{
     AnyMember, Settings,
     address::Address,
     enter::enter,
-    meeting, moved, patrol,
-    presence::{Phase, Presence},
-    restore,
+    local_node::{LocalNode, Phase},
+    moved, other_cluster, restore,
     store::{self, Found, Loss},
-    upgrade,
+    upgrade, watchdog,
 };
 use crate::{
     env::{BoxedFuture, Environment, MachineContext, backup_file::Verified},
@@ -34,7 +33,7 @@ pub(crate) type RaftBuilder = runtime::Builder<AnyMachine>;
 /// Only [`Start::run`] is generic: it calls the application's closures, which need not be `Send`. The steps between
 /// those calls are boxed, so that they are compiled in no other crate.
 pub(crate) struct Start {
-    presence: Arc<Presence>,
+    local: Arc<LocalNode>,
     registry: RegistryType,
     /// The backup that the data must come from. It is taken once the directory has been opened.
     backup: Option<Verified>,
@@ -57,8 +56,8 @@ impl Start {
         environment: Environment,
         registry: RegistryType,
     ) -> Result<Self> {
-        let presence = Presence::load(settings, environment).await?;
-        Ok(Self { presence, registry, backup: None, has_replaced_itself: false })
+        let local = LocalNode::load(settings, environment).await?;
+        Ok(Self { local, registry, backup: None, has_replaced_itself: false })
     }
 
     /// Completes the start. `new` returns a state machine of the registry's type, and `tune` adjusts Raft's settings.
@@ -93,8 +92,8 @@ impl Start {
 
     fn verify_backup(&mut self) -> BoxedFuture<'_, Result<()>> {
         Box::pin(async {
-            if let Some(path) = self.presence.settings.restore.clone() {
-                let is_simulated = self.presence.environment.disk.is_simulated();
+            if let Some(path) = self.local.settings.restore.clone() {
+                let is_simulated = self.local.environment.disk.is_simulated();
                 self.backup = Some(Verified::open(path, is_simulated).await?);
             }
             Ok(())
@@ -102,41 +101,41 @@ impl Start {
     }
 
     fn until_peers_have_stopped(&self) -> BoxedFuture<'_, ()> {
-        Box::pin(upgrade::until_peers_have_stopped(&self.presence))
+        Box::pin(upgrade::until_peers_have_stopped(&self.local))
     }
 
     /// Continues the start until it needs a state machine. A node without a store first forms or joins a cluster.
     fn prepare(&mut self) -> BoxedFuture<'_, Result<(Purpose, MachineContext)>> {
         Box::pin(async {
             loop {
-                let found = store::open(&self.presence).await?;
+                let found = store::open(&self.local).await?;
                 if let Found::Store(store) = &found
                     && let Some((_, origin)) = store.origin()
                 {
-                    self.presence.commit(|state| state.origin = origin).await?;
+                    self.local.commit(|state| state.origin = origin).await?;
                 }
 
                 let is_empty = matches!(found, Found::Nothing);
                 if let Some(backup) = self.backup_to_restore(is_empty).await? {
-                    return Ok((Purpose::Restore(backup), machine_context(&self.presence, None)));
+                    return Ok((Purpose::Restore(backup), machine_context(&self.local, None)));
                 }
 
-                let presence = &self.presence;
-                presence.reset();
-                if let Some(superseded) = presence.state().superseded {
+                let local = &self.local;
+                local.reset();
+                if let Some(superseded) = local.state().superseded {
                     return Err(superseded.reason().into());
                 }
-                moved::refuse_known_copy(&presence.settings, &presence.state())?;
+                moved::refuse_known_copy(&local.settings, &local.state())?;
 
                 match found {
-                    Found::Nothing => enter(presence).await?,
+                    Found::Nothing => enter(local).await?,
                     Found::Lost(loss) => self.replace_itself(loss).await?,
                     Found::Store(store) => {
-                        presence.set_phase(Phase::Member(None));
-                        moved::until_vacated(presence).await?;
+                        local.set_phase(Phase::Member(None));
+                        moved::until_vacated(local).await?;
 
-                        let context = machine_context(presence, Some(&store));
-                        let (builder, transport) = raft_builder(presence, *store);
+                        let context = machine_context(local, Some(&store));
+                        let (builder, transport) = raft_builder(local, *store);
                         return Ok((Purpose::Run(Box::new(builder), transport), context));
                     }
                 }
@@ -146,13 +145,13 @@ impl Start {
 
     /// Returns the backup if the directory is empty. Otherwise checks that its data comes from the backup.
     async fn backup_to_restore(&mut self, is_empty: bool) -> Result<Option<Verified>> {
-        let presence = &self.presence;
-        let disk = &presence.environment.disk;
+        let local = &self.local;
+        let disk = &local.environment.disk;
 
         match self.backup.take() {
             Some(backup) if is_empty => Ok(Some(backup)),
             Some(backup) => {
-                restore::check_origin(presence, &backup)?;
+                restore::check_origin(local, &backup)?;
                 Ok(None)
             }
             // If this start went on, the nodes would form an empty cluster in place of the restored one.
@@ -166,7 +165,7 @@ impl Start {
     }
 
     fn restore(&self, backup: Verified, machine: AnyMachine) -> BoxedFuture<'_, Result<()>> {
-        Box::pin(async move { restore::restore_or_join(&self.presence, &backup, machine).await })
+        Box::pin(async move { restore::restore_or_join(&self.local, &backup, machine).await })
     }
 
     /// Returns `None` if the node has given up its store, and the start must go on with a new one.
@@ -189,14 +188,14 @@ impl Start {
                 }
             };
 
-            let presence = &self.presence;
-            let client = Client { node, cluster: presence.state().cluster, registry: self.registry };
-            match meeting::settle(presence, &client).await {
-                Ok(None) => Ok(Some(AnyMember::new(presence, client, transport))),
+            let local = &self.local;
+            let client = Client { node, cluster: local.state().cluster, registry: self.registry };
+            match other_cluster::settle(local, &client).await {
+                Ok(None) => Ok(Some(AnyMember::new(local, client, transport))),
                 // Another cluster has admitted this node.
                 Ok(Some(planned)) => {
                     client.node.shutdown().await;
-                    presence.commit(|state| *state = planned).await?;
+                    local.commit(|state| *state = planned).await?;
                     Ok(None)
                 }
                 Err(error) => {
@@ -209,8 +208,8 @@ impl Start {
 
     /// Returns why Raft has not started, although the store is not lost.
     async fn explain(&self, error: StartError) -> Error {
-        let presence = &self.presence;
-        let dir = presence.environment.disk.describe();
+        let local = &self.local;
+        let dir = local.environment.disk.describe();
         if let StartError::NoTransport { members } = error {
             return Error::Config(format!(
                 "{dir} belongs to a cluster of {members} nodes: set this node's advertised address and the \
@@ -221,9 +220,9 @@ impl Start {
         // A start may need a snapshot from a peer, and peers provide none to a node that they have removed or replaced.
         // So after an error of the store, ask them whether that is the cause.
         let is_store_error = matches!(error, StartError::Store(_));
-        let targets = if is_store_error { presence.contacts() } else { BTreeSet::new() };
-        let mut answers = presence.probe(targets).await;
-        match patrol::stop_if_removed(presence, &mut answers).await {
+        let targets = if is_store_error { local.contacts() } else { BTreeSet::new() };
+        let mut answers = local.probe(targets).await;
+        match watchdog::stop_if_removed(local, &mut answers).await {
             Some(stopped) => stopped.into(),
             None => Error::Start(format!("{dir}: {error}")),
         }
@@ -231,12 +230,12 @@ impl Start {
 
     /// Joins the cluster again under a new id, if the node has peers.
     async fn replace_itself(&mut self, Loss { cause, message }: Loss) -> Result<()> {
-        let presence = &self.presence;
-        let dir = presence.environment.disk.describe();
+        let local = &self.local;
+        let dir = local.environment.disk.describe();
 
         // A node replaces itself only once per start. Otherwise a disk that loses each new store would make it do so
         // forever.
-        let has_peers = presence.environment.network.is_some() && !presence.contacts().is_empty();
+        let has_peers = local.environment.network.is_some() && !local.contacts().is_empty();
         if !has_peers {
             return Err(Error::Start(format!(
                 "{dir}: {cause}. Keep this directory. If the node has peers, list them, and it rejoins. Otherwise \
@@ -248,21 +247,21 @@ impl Start {
         }
 
         warn!(dir, "{cause}. This node keeps its files, and will rejoin under a new id");
-        presence.set_phase(Phase::Busy(0));
+        local.set_phase(Phase::Busy(0));
 
         // A damaged store without a node file has no known cluster, but the node is not empty either.
-        presence.commit(|state| state.lost |= state.is_empty()).await?;
+        local.commit(|state| state.lost |= state.is_empty()).await?;
         self.has_replaced_itself = true;
 
-        enter(presence).await
+        enter(local).await
     }
 
     /// Releases the port and the directory, and adds advice to `error`.
     fn fail(self, error: Error) -> BoxFuture<Error> {
         Box::pin(async move {
-            self.presence.close().await;
+            self.local.close().await;
             match error {
-                Error::Start(why) => Error::Start(self.presence.explain(&why)),
+                Error::Start(why) => Error::Start(self.local.explain(&why)),
                 error => error,
             }
         })
@@ -270,7 +269,7 @@ impl Start {
 }
 
 /// Returns the context of a state machine that will run on `store`. Without a store, it only tries a backup.
-fn machine_context(presence: &Presence, store: Option<&RedbStore>) -> MachineContext {
+fn machine_context(local: &LocalNode, store: Option<&RedbStore>) -> MachineContext {
     let mut identities = Vec::new();
     if let Some(store) = store {
         identities.push(store.identity());
@@ -280,31 +279,31 @@ fn machine_context(presence: &Presence, store: Option<&RedbStore>) -> MachineCon
     }
 
     MachineContext {
-        disk: presence.environment.disk.clone(),
+        disk: local.environment.disk.clone(),
         identities,
-        recorded_hash: store.and(presence.state().recorded_hash),
+        recorded_hash: store.and(local.state().recorded_hash),
     }
 }
 
 /// Returns the runtime's builder and the transport for the identity in the node file.
-fn raft_builder(presence: &Presence, store: RedbStore) -> (RaftBuilder, Option<Arc<dyn PeerControl>>) {
-    let state = presence.state();
+fn raft_builder(local: &LocalNode, store: RedbStore) -> (RaftBuilder, Option<Arc<dyn PeerControl>>) {
+    let state = local.state();
     let id = NodeId(state.id);
 
     let mut builder = runtime::Node::builder(id);
     #[cfg(feature = "virtual-time")]
-    if let Some(host) = presence.environment.clock.host(id) {
+    if let Some(host) = local.environment.clock.host(id) {
         builder = builder.virtual_host(host);
     }
-    builder = builder.with_config(presence.settings.config.clone()).store(store);
+    builder = builder.with_config(local.settings.config.clone()).store(store);
 
-    let Some(network) = &presence.environment.network else { return (builder, None) };
+    let Some(network) = &local.environment.network else { return (builder, None) };
     let transport = network.transport(state.cluster, id);
 
     // Starting may already need a peer, to repair a snapshot.
     for member in state.others() {
         let is_allowed =
-            |url: &&String| Address::parse(url).is_ok_and(|at| presence.may_contact(member.id, &at));
+            |url: &&String| Address::parse(url).is_ok_and(|at| local.may_contact(member.id, &at));
         if let Some(address) = addresses(member.peer_urls.iter().filter(is_allowed)) {
             transport.set_peer(NodeId(member.id), address);
         }

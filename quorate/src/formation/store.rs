@@ -4,7 +4,7 @@ use quorate_core::{Membership, NodeId};
 use quorate_runtime_tokio::{StartError, StateMismatch};
 use quorate_storage_redb::{self as storage, Identity, RedbStore};
 
-use super::{presence::Presence, state::State};
+use super::{local_node::LocalNode, state::State};
 use crate::error::{Error, Result};
 
 /// What the data directory holds.
@@ -58,33 +58,33 @@ impl Loss {
 }
 
 /// Opens the store, after creating it if the node file says so.
-pub(super) async fn open(presence: &Presence) -> Result<Found> {
-    let disk = &presence.environment.disk;
-    let state = presence.state();
+pub(super) async fn open(local: &LocalNode) -> Result<Found> {
+    let disk = &local.environment.disk;
+    let state = local.state();
     let is_planned = !state.planned_voters.is_empty();
 
     let on_disk = match disk.identity().await {
         Ok(identity) => identity,
         // The planned store replaces the lost one.
         Err(error) if is_planned && Loss::in_store(&error).is_some() => None,
-        Err(error) => return loss_or_error(presence, &error),
+        Err(error) => return loss_or_error(local, &error),
     };
 
     let follows_plan = is_planned && on_disk.is_none_or(|found| may_replace(&state, found));
     match on_disk {
-        _ if follows_plan => create_planned(presence, &state, on_disk).await?,
-        Some(found) if found != state.identity() => adopt(presence, found).await?,
+        _ if follows_plan => create_planned(local, &state, on_disk).await?,
+        Some(found) if found != state.identity() => adopt(local, found).await?,
         Some(_) if state.lost => {
             let cause = "the store is an old copy of a node that was replaced";
             return Ok(Found::Lost(Loss::new(cause, "Start with an empty directory")));
         }
         Some(_) => {}
-        None => return Ok(without_store(presence, &state)),
+        None => return Ok(without_store(local, &state)),
     }
 
-    match disk.open(presence.state().identity()).await {
+    match disk.open(local.state().identity()).await {
         Ok(store) => Ok(Found::Store(Box::new(store))),
-        Err(error) => loss_or_error(presence, &error),
+        Err(error) => loss_or_error(local, &error),
     }
 }
 
@@ -96,8 +96,8 @@ fn may_replace(state: &State, found: Identity) -> bool {
 }
 
 /// Creates the store that the node file plans, and then clears the plan.
-async fn create_planned(presence: &Presence, state: &State, on_disk: Option<Identity>) -> Result<()> {
-    let disk = &presence.environment.disk;
+async fn create_planned(local: &LocalNode, state: &State, on_disk: Option<Identity>) -> Result<()> {
+    let disk = &local.environment.disk;
     let identity = state.identity();
 
     // After a crash between the two steps, the store exists already.
@@ -107,7 +107,7 @@ async fn create_planned(presence: &Presence, state: &State, on_disk: Option<Iden
         created.map_err(|error| Error::Start(format!("{}: {error}", disk.describe())))?;
     }
 
-    presence
+    local
         .commit(|state| {
             state.planned_voters = Vec::new();
             state.abandoned = 0;
@@ -117,24 +117,24 @@ async fn create_planned(presence: &Presence, state: &State, on_disk: Option<Iden
 
 /// Rewrites the node file for a store with another identity, such as one that was restored from a backup or created by
 /// hand. If the two disagree, the store wins (decision 37).
-async fn adopt(presence: &Presence, found: Identity) -> Result<()> {
+async fn adopt(local: &LocalNode, found: Identity) -> Result<()> {
     // This library's cluster ids have 64 bits, and are never 0.
     let Ok(cluster @ 1..) = u64::try_from(found.cluster) else {
-        let dir = presence.environment.disk.describe();
+        let dir = local.environment.disk.describe();
         return Err(Error::Start(format!("{dir} holds a store of another program ({found})")));
     };
 
-    presence.commit(|state| *state = State { cluster, id: found.node.0, ..State::default() }).await
+    local.commit(|state| *state = State { cluster, id: found.node.0, ..State::default() }).await
 }
 
 /// Tells a directory that has never had a store from one that has lost it.
-fn without_store(presence: &Presence, state: &State) -> Found {
+fn without_store(local: &LocalNode, state: &State) -> Found {
     if !state.is_empty() {
         let cause = "the node has run before, but its store is gone";
         return Found::Lost(Loss::new(cause, "Restore the store, or start with an empty directory"));
     }
 
-    let disk = &presence.environment.disk;
+    let disk = &local.environment.disk;
     let remains = if disk.has_state() {
         "the subdirectory `state`"
     } else if disk.has_snapshot() && !disk.has_unfinished_restore() {
@@ -150,9 +150,9 @@ fn without_store(presence: &Presence, state: &State) -> Found {
 }
 
 /// Returns a loss if the store can never be used again, and otherwise an error that ends the start.
-fn loss_or_error(presence: &Presence, error: &storage::Error) -> Result<Found> {
+fn loss_or_error(local: &LocalNode, error: &storage::Error) -> Result<Found> {
     match Loss::in_store(error) {
         Some(loss) => Ok(Found::Lost(loss)),
-        None => Err(Error::Start(format!("{}: {error}", presence.environment.disk.describe()))),
+        None => Err(Error::Start(format!("{}: {error}", local.environment.disk.describe()))),
     }
 }

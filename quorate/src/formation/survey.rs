@@ -8,14 +8,14 @@ use tokio::{task::JoinSet, time::Instant};
 
 use super::{
     address::Address,
-    presence::{Phase, Presence, Sponsor},
+    local_node::{LocalNode, Phase, Sponsor},
     protocol::{self, Caller, Request, Status},
 };
 use crate::members::Record;
 
 /// Asks the other nodes. Not a stable interface.
 #[derive(Clone)]
-pub struct Survey(pub(super) Arc<Presence>);
+pub struct Survey(pub(super) Arc<LocalNode>);
 
 /// A node's status, and when it arrived.
 pub(super) struct Reply {

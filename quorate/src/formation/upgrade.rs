@@ -12,7 +12,7 @@ use tracing::{error, warn};
 use super::{
     REMINDER, Reminder,
     address::Address,
-    presence::Presence,
+    local_node::LocalNode,
     protocol::{self, Answer, Caller, OUTDATED, Request},
     state::State,
 };
@@ -21,30 +21,29 @@ use crate::members::Record;
 const RETRY: Duration = Duration::from_millis(500);
 
 /// Waits while an outdated peer answers, unless this node's release is the one that it last ran as a member.
-pub(super) async fn until_peers_have_stopped(presence: &Presence) {
-    let state = presence.state();
+pub(super) async fn until_peers_have_stopped(local: &LocalNode) {
+    let state = local.state();
     let has_changed =
-        state.member(state.id).is_some_and(|own| ![0, presence.settings.protocol].contains(&own.protocol));
-    let Some(network) = presence.environment.network.as_ref().filter(|_| has_changed) else { return };
+        state.member(state.id).is_some_and(|own| ![0, local.settings.protocol].contains(&own.protocol));
+    let Some(network) = local.environment.network.as_ref().filter(|_| has_changed) else { return };
 
     let mut reminder = Reminder::every(REMINDER);
     let mut outdated = None;
     loop {
-        let probes =
-            presence.contacts().into_iter().map(|address| (address, Request::Probe(Caller::default())));
+        let probes = local.contacts().into_iter().map(|address| (address, Request::Probe(Caller::default())));
         let answers = protocol::ask_all(network, probes.collect(), protocol::QUICK).await;
 
         outdated = still_outdated(&state, outdated, &answers);
         let Some(address) = &outdated else { return };
-        pause(presence, &mut reminder, &format!("the node at {address}")).await;
+        wait_for_upgrade(local, &mut reminder, &format!("the node at {address}")).await;
     }
 }
 
 /// The same for a [manually configured](super::manual) member, which has only a transport to ask its peers with.
-pub(super) async fn until_configured_peers_have_stopped(presence: &Presence, transport: &QuicTransport) {
+pub(super) async fn until_configured_peers_have_stopped(local: &LocalNode, transport: &QuicTransport) {
     let mut reminder = Reminder::every(REMINDER);
     while let Some(peer) = outdated_peer(transport).await {
-        pause(presence, &mut reminder, &peer).await;
+        wait_for_upgrade(local, &mut reminder, &peer).await;
     }
 }
 
@@ -58,12 +57,12 @@ pub(super) fn open_store(options: Options, dir: &Path, identity: Identity) -> Re
     Ok(store)
 }
 
-async fn pause(presence: &Presence, reminder: &mut Reminder, peer: &str) {
+async fn wait_for_upgrade(local: &LocalNode, reminder: &mut Reminder, peer: &str) {
     let why = format!(
         "it has not opened its data, because of {peer}: {OUTDATED}. If that node is gone for good, restart this \
          one. To go back instead, see \"Upgrades\" in the manual"
     );
-    presence.settings.health.waiting(&why);
+    local.settings.health.waiting(&why);
     if reminder.is_due(&why) {
         error!("this node is waiting: {why}");
     }

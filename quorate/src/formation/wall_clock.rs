@@ -148,7 +148,7 @@ impl WallClock {
 
     /// Returns the time that `answers` confirm, or why they confirm none.
     fn judge(&self, began: Instant, answers: &[Reply]) -> Result<Reading, String> {
-        let presence = &self.survey.0;
+        let local = &self.survey.0;
         let ended = Instant::now();
 
         // A peer has read its clock between the question and its own answer, however long the other answers took.
@@ -165,13 +165,13 @@ impl WallClock {
             reported(reply, [status.confirmed_time, status.confirmed_lead, status.confirmed_lag])
         };
 
-        let previous = presence.lock().reading.filter(|reading| reading.has_witness);
+        let previous = local.lock().reading.filter(|reading| reading.has_witness);
         let earlier = match previous {
             Some(reading) => Some(reading.at(ended)),
             None => answers.iter().find_map(confirmed_time),
         };
         let clocks = Clocks {
-            own: presence.environment.clock.wall(),
+            own: local.environment.clock.wall(),
             peers: answers.iter().filter_map(wall_time).collect(),
             took: ended - began,
             earlier,

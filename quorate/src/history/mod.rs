@@ -41,7 +41,7 @@
 //! # Test the next release
 //!
 //! With the release that runs in production, [write a transcript](Replay::write_transcript) of a copy of its history.
-//! A test of the next release then names the first step that differs, and rehearses the migration:
+//! A test of the next release then names the first step that differs, and tries the migration:
 //!
 //! ```no_run
 //! # #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
@@ -77,17 +77,17 @@
 // | Module | Job |
 // | --- | --- |
 // | `source`, `stopped` | Read a state and the entries after it |
-// | `tape` | Reads ahead, for the verdicts and confirmations that follow an entry |
+// | `read_ahead` | Reads ahead, for the verdicts and confirmations that follow an entry |
 // | `replay`, `step` | Apply the entries, and show their steps |
 // | `scratch` | Keeps a state on disk in a temporary directory |
 // | `transcript`, `convert` | Compare two releases; move a state to tables |
 mod convert;
+mod read_ahead;
 mod replay;
 mod scratch;
 mod source;
 mod step;
 mod stopped;
-mod tape;
 mod transcript;
 
 use std::{

@@ -14,10 +14,10 @@ use quorate_storage_redb::{ArchiveHeader, Identity};
 
 use super::{
     History, Moment,
+    read_ahead::ReadAhead,
     scratch::Scratch,
     source::{Base, Source},
     step::{Step, Steps, Viewer},
-    tape::Tape,
 };
 use crate::{
     app::Service,
@@ -52,8 +52,8 @@ pub struct Replay<S: Replicate> {
     pub(super) cluster: u128,
     time: Option<SystemTime>,
 
-    tape: Tape,
-    /// `None` once the state has been changed by other means. Dropped after the tape, which reads from it.
+    ahead: ReadAhead,
+    /// `None` once the state has been changed by other means. Dropped after `ahead`, which reads from it.
     source: Option<Source>,
     failure: Option<Error>,
     has_shown_steps: bool,
@@ -130,7 +130,7 @@ impl<S: Replicate> Replay<S> {
             None => source.stopped_node()?.resume_at(replica.applied())?,
         };
         let mut replay = Self::detached(replica, scratch, at, source.cluster());
-        replay.tape = Tape::new(Some(source.log_after(&replay.at)?));
+        replay.ahead = ReadAhead::new(Some(source.log_after(&replay.at)?));
         replay.source = Some(source);
         replay.time = time;
 
@@ -154,7 +154,7 @@ impl<S: Replicate> Replay<S> {
             at,
             cluster,
             time: None,
-            tape: Tape::new(None),
+            ahead: ReadAhead::new(None),
             source: None,
             failure: None,
             has_shown_steps: false,
@@ -263,7 +263,7 @@ impl<S: Replicate> Replay<S> {
 
         while !stop.is_reached_at(self.index()) {
             let next = self.index() + 1;
-            let Some((entry, time)) = self.tape.peek(next, &mut self.replica)? else {
+            let Some((entry, time)) = self.ahead.peek(next, &mut self.replica)? else {
                 return self.check_end(stop);
             };
 
@@ -275,7 +275,7 @@ impl<S: Replicate> Replay<S> {
                 }
             }
 
-            let Some(entry) = self.tape.take() else { break };
+            let Some(entry) = self.ahead.take() else { break };
             self.time = time;
             self.limit_hashing(stop);
             if let Some(viewer) = &mut viewer {
@@ -320,8 +320,8 @@ impl<S: Replicate> Replay<S> {
             return Err(failed(error));
         }
 
-        let departure = replica.checker.departure(&mut self.matched);
-        if let Some(why) = departure {
+        let divergence = replica.checker.divergence(&mut self.matched);
+        if let Some(why) = divergence {
             return Err(why);
         }
         self.hash_time += replica.checker.take_hash_time();
@@ -338,7 +338,7 @@ impl<S: Replicate> Replay<S> {
         };
 
         let first_to_check = match stop {
-            Stop::Index(last) if is_over_budget() => self.tape.last_confirmed_by(last),
+            Stop::Index(last) if is_over_budget() => self.ahead.last_confirmed_by(last),
             Stop::Index(_) | Stop::Clock(_) => 0,
         };
         self.replica.checker.skip_comparisons_before(first_to_check);
@@ -426,7 +426,7 @@ impl<S: Replicate> Replay<S> {
 
     /// Ends the history here, because the state is about to be changed by other means.
     pub(super) fn detach(&mut self) {
-        self.tape = Tape::new(None);
+        self.ahead = ReadAhead::new(None);
         self.source = None;
     }
 
@@ -507,7 +507,7 @@ impl<S: Typed> Replay<S> {
         };
 
         match failure {
-            Some(why) => Err(self.fail(format!("the migration has failed after its rehearsal: {why}"))),
+            Some(why) => Err(self.fail(format!("the migration has failed after its dry run: {why}"))),
             None => Ok(Some(began.elapsed())),
         }
     }

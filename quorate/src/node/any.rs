@@ -67,7 +67,7 @@ impl AnyNode {
             }
 
             // The confirmation checks every later replay.
-            if node.shared.monitor.confirm.standing().confirmed() > 0 {
+            if node.shared.monitor.confirm.findings().confirmed() > 0 {
                 node.running.member.forget_recorded_hash().await;
             }
 

@@ -25,9 +25,9 @@ use crate::{
     upgrade::OtherBuilds,
 };
 
-/// The pause between two attempts on the same leader starts at this value, and grows up to [`MAX_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_millis(1);
-const MAX_PAUSE: Duration = Duration::from_millis(100);
+/// The delay between two attempts on the same leader starts at this value, and grows up to [`MAX_DELAY`].
+const FIRST_DELAY: Duration = Duration::from_millis(1);
+const MAX_DELAY: Duration = Duration::from_millis(100);
 
 /// How long one attempt waits for a verdict, before the call can time out.
 const VERDICT_PATIENCE: Duration = Duration::from_millis(100);
@@ -66,7 +66,7 @@ impl EntrySender {
         join: impl Fn(&[Call], ConfirmedTime) -> Bytes,
     ) -> Option<Result<Bytes>> {
         let timeout = self.timeout;
-        let mut pause = FIRST_PAUSE;
+        let mut delay = FIRST_DELAY;
         let mut last_failure: Option<String> = None;
         loop {
             let leader_changed = self.raft.leader_changed();
@@ -97,7 +97,7 @@ impl EntrySender {
                         Ok(Ok(_)) => continue,
                         Err(_) => {
                             // A registration retries by itself, so it returns no reason for its delay.
-                            last_failure = why_held(&self.confirm);
+                            last_failure = why_paused(&self.confirm);
                             continue;
                         }
                     }
@@ -122,8 +122,8 @@ impl EntrySender {
                     return Some(Err(error.into()));
                 };
                 last_failure = Some(why);
-                wake_at = wake_at.min(Instant::now() + pause);
-                pause = (pause * 2).min(MAX_PAUSE);
+                wake_at = wake_at.min(Instant::now() + delay);
+                delay = (delay * 2).min(MAX_DELAY);
             }
 
             tokio::select! {
@@ -140,7 +140,7 @@ impl EntrySender {
             return Ok(());
         };
 
-        let count = self.confirm.standing().count.clone();
+        let count = self.confirm.findings().count.clone();
         Box::pin(others.check(calls, &count)).await
     }
 
@@ -199,13 +199,13 @@ struct Proposer {
 
 impl Proposer {
     /// Keeps attempts out of the log while the replicas would not apply them, or would not reply.
-    async fn check_not_held(&self) -> Result<(), ProposeError> {
+    async fn check_not_paused(&self) -> Result<(), ProposeError> {
         if self.confirm.failures.are_undecided.get() {
             let decided = timeout(VERDICT_PATIENCE, Box::pin(self.confirm.until_decided())).await;
             decided.map_err(|_| ProposeError::Overloaded { what: UNDECIDED.into() })?;
         }
 
-        if self.confirm.is_held() { Err(self.held()) } else { Ok(()) }
+        if self.confirm.is_paused() { Err(self.paused()) } else { Ok(()) }
     }
 
     /// Returns a reply once it may be shown.
@@ -217,7 +217,7 @@ impl Proposer {
                 let holds = Box::pin(confirm::until_settled(&self.raft, &self.confirm, &outcomes)).await;
                 if holds { Ok(reply) } else { Err(withheld()) }
             }
-            ReplicaReply::Held => Err(self.held()),
+            ReplicaReply::Paused => Err(self.paused()),
             ReplicaReply::Withheld => Err(withheld()),
             reply @ ReplicaReply::Members(_) => {
                 Err(ProposeError::Reply { why: format!("unexpected {reply:?}") })
@@ -225,21 +225,21 @@ impl Proposer {
         }
     }
 
-    fn held(&self) -> ProposeError {
-        ProposeError::Overloaded { what: why_paused(&self.confirm) }
+    fn paused(&self) -> ProposeError {
+        ProposeError::Overloaded { what: pause_reason(&self.confirm) }
     }
 }
 
 /// Returns why this node keeps commands out of the log, if it does.
-fn why_held(confirm: &confirm::Shared) -> Option<String> {
+fn why_paused(confirm: &confirm::Shared) -> Option<String> {
     if confirm.failures.are_undecided.get() {
         return Some(UNDECIDED.into());
     }
-    confirm.is_held().then(|| why_paused(confirm))
+    confirm.is_paused().then(|| pause_reason(confirm))
 }
 
-fn why_paused(confirm: &confirm::Shared) -> String {
-    if confirm.standing().is_disputed() {
+fn pause_reason(confirm: &confirm::Shared) -> String {
+    if confirm.findings().is_disputed() {
         confirm::dispute().to_string()
     } else {
         "the cluster is paused to switch its version or to choose a state".into()
@@ -250,12 +250,12 @@ impl Propose for Proposer {
     type Error = ProposeError;
 
     async fn propose(&self, command: sessions::Command) -> Result<sessions::Reply, ProposeError> {
-        self.check_not_held().await?;
+        self.check_not_paused().await?;
         self.release(self.raft.propose(command).await?).await
     }
 
     async fn try_propose(&self, command: sessions::Command) -> Result<sessions::Reply, ProposeError> {
-        self.check_not_held().await?;
+        self.check_not_paused().await?;
         self.release(self.raft.try_propose(command).await?).await
     }
 

@@ -20,7 +20,7 @@ pub struct MemberInfo {
     pub address: Option<String>,
     /// `false` for a learner or a standby.
     pub is_voter: bool,
-    /// Whether it has no vote now, and gets one [when a seat is free](crate::Builder::voters).
+    /// Whether it has no vote now, and gets one [when a voter is missing](crate::Builder::voters).
     pub is_standby: bool,
     /// Whether it is a standby that has been silent for 30 election timeouts.
     pub is_absent: bool,

@@ -10,7 +10,7 @@
 //! | Module | Job |
 //! | --- | --- |
 //! | `once`, `waiting`, `leader`, `deliver`, `membership`, `process` | Further calls of the handle |
-//! | `stalls`, `upkeep` | Notice a state machine that is stuck; scrub the tables |
+//! | `stalls`, `maintenance` | Notice a state machine that is stuck; scrub the tables |
 //! | `trial` | Finds out whether a command frees space, while a disk is full |
 //! | `status`, `admin`, `backup`, `gauges` | What an application adds to its member's health, administration, backups and metrics |
 
@@ -21,6 +21,7 @@ mod deliver;
 mod entry_sender;
 mod gauges;
 mod leader;
+mod maintenance;
 mod membership;
 mod once;
 mod process;
@@ -31,7 +32,6 @@ mod status;
 mod submit;
 mod tasks;
 mod trial;
-mod upkeep;
 mod waiting;
 
 use std::{fmt, path::PathBuf, sync::Arc};
@@ -371,7 +371,7 @@ impl<S: Replicate> Node<S> {
     }
 
     /// Switches the cluster to the [version](crate::App#upgrades) of this node's release, and returns the cluster's
-    /// version. It is only needed with [`switch_manually`](crate::Builder::switch_manually), or to rehearse a failed
+    /// version. It is only needed with [`switch_manually`](crate::Builder::switch_manually), or to try a failed
     /// migration on this node again. Earlier releases cannot start afterwards.
     ///
     /// # Errors

@@ -63,12 +63,12 @@ impl Application for NodeShared {
 
         status.is_diverged = self.confirmer.state_problem().is_some() && !self.monitor.confirm.is_damaged();
         status.clock_skew = self.ticker.clock_skew();
-        status.failed_steps = self.monitor.confirm.standing().count.verdicts.failed;
+        status.failed_steps = self.monitor.confirm.findings().count.verdicts.failed;
     }
 
     fn add_to_details(&self, details: &mut Details) {
         details.build = Some((self.context.build >> 32) as u32);
-        details.confirmed = Some(self.monitor.confirm.standing().confirmed());
+        details.confirmed = Some(self.monitor.confirm.findings().confirmed());
     }
 
     fn carry_out(&self, action: Action) -> BoxedFuture<'_, Result<String>> {

@@ -21,11 +21,11 @@ pub(super) const EARLY_TASKS: &[Task] = &[
     ("reports to the cluster", |node| {
         once_caught_up(
             node,
-            node.confirmer.report_forever(|standing| node.switcher.due_announcement(standing)),
+            node.confirmer.report_forever(|findings| node.switcher.due_announcement(findings)),
         )
     }),
     ("compares and settles", |node| once_caught_up(node, node.confirmer.lead_forever())),
-    ("tends holds", |node| once_caught_up(node, node.confirmer.tend_holds())),
+    ("ends its pauses", |node| once_caught_up(node, node.confirmer.end_own_pauses())),
     // A simulated node has no directory, and no metrics.
     ("sets gauges", |node| run_if(node.context.dir.is_some(), node.publish_gauges())),
 ];
@@ -38,7 +38,7 @@ pub(super) const TASKS: &[Task] = &[
         let envelopes = node.submitter.envelopes();
         run_if(envelopes.uses_context, envelopes.keep_surveying(node.context.tick))
     }),
-    ("scrubs the tables", |node| Box::pin(node.keep_up_tables())),
+    ("scrubs the tables", |node| Box::pin(node.maintain_tables())),
 ];
 
 fn once_caught_up<'a>(

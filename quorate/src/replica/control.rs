@@ -12,7 +12,7 @@ use super::{Replica, Runner};
 use crate::{
     apply::Switch,
     codec::{envelope::Envelope, markers::CONTROL, message::control_entry},
-    confirm::{self, Announcement, Checker, SetHold},
+    confirm::{self, Announcement, Checker, SetPause},
     error::Stopped,
     legacy, timers,
     upgrade::{self, InitialPiece, Migrate, position_of},
@@ -99,7 +99,7 @@ impl<M: StateMachine> Replica<M> {
     // ---- confirming ----
 
     fn apply_confirmation(&mut self, entry: LogId, envelope: Option<Envelope>, control: confirm::Control) {
-        use confirm::Control::{Announce, Compare, Hold, Report, Verdict};
+        use confirm::Control::{Announce, Compare, Pause, Report, Verdict};
 
         let Self { checker, state, .. } = self;
         match control {
@@ -107,12 +107,12 @@ impl<M: StateMachine> Replica<M> {
             Report(report) => checker.count_report(state, report),
             Verdict(verdict) => checker.apply_verdict(entry, &verdict),
             Announce(announcement) => self.announce(entry.index, announcement),
-            Hold(SetHold { ends: ends @ 1.., .. }) => _ = checker.end_hold(ends),
-            Hold(set) if set.keeps_state => checker.hold_to_keep(state, entry.index, set),
-            Hold(SetHold { node, .. }) => {
-                let hold = state.versions.hold_for_switch(&state.members, entry, envelope, node);
-                if let Some(hold) = hold.filter(|_| checker.current_hold().is_none()) {
-                    checker.hold(state, hold);
+            Pause(SetPause { ends: ends @ 1.., .. }) => _ = checker.end_pause(ends),
+            Pause(set) if set.keeps_state => checker.pause_to_keep(state, entry.index, set),
+            Pause(SetPause { node, .. }) => {
+                let pause = state.versions.pause_for_switch(&state.members, entry, envelope, node);
+                if let Some(pause) = pause.filter(|_| checker.current_pause().is_none()) {
+                    checker.pause(state, pause);
                 }
             }
         }
@@ -154,8 +154,8 @@ impl<M: StateMachine> Replica<M> {
                     self.add_piece(&piece);
                 }
             }
-            upgrade::Control::Migrate(Migrate { version, hold: hold @ 1.. }) => {
-                self.switch(index, version, hold, runner);
+            upgrade::Control::Migrate(Migrate { version, pause: pause @ 1.. }) => {
+                self.switch(index, version, pause, runner);
             }
             upgrade::Control::Migrate(Migrate { version, .. }) => {
                 let is_legacy = self.checker.is_legacy(&self.state);
@@ -183,19 +183,19 @@ impl<M: StateMachine> Replica<M> {
         self.state.versions.record_initial_state(hash);
     }
 
-    /// Ends the `hold`, and switches to `version` if that is still possible.
-    fn switch(&mut self, index: Index, version: u32, hold: u64, runner: Option<&mut dyn Runner<M>>) {
-        let Some(hold) = self.checker.end_hold(hold) else { return };
+    /// Ends the `pause`, and switches to `version` if that is still possible.
+    fn switch(&mut self, index: Index, version: u32, pause: u64, runner: Option<&mut dyn Runner<M>>) {
+        let Some(pause) = self.checker.end_pause(pause) else { return };
         let confirmed = self.checker.count.confirmed.index;
-        if !self.state.versions.may_switch(&self.state.members, version, &hold, confirmed) {
+        if !self.state.versions.may_switch(&self.state.members, version, &pause, confirmed) {
             return;
         }
 
         // Every node snapshots and drops its log, so that no replica needs the old commands again.
         self.checker.count.obsolete = index.0;
 
-        self.migrate(index, position_of(&hold), version, runner);
-        self.state.versions.adopt_names_of(hold.node);
+        self.migrate(index, position_of(&pause), version, runner);
+        self.state.versions.adopt_names_of(pause.node);
         self.compare_migrated(index);
     }
 
@@ -218,7 +218,7 @@ impl<M: StateMachine> Replica<M> {
             return;
         }
 
-        // The migration has not been rehearsed on a state that is about to be replaced.
+        // The migration has had no dry run on a state that is about to be replaced.
         if checker.is_withdrawn() {
             checker.give_up();
         }

@@ -5,7 +5,7 @@ use quorate_core::{LogId, StateMachine};
 
 use super::{Replica, control::AnyControl};
 use crate::{
-    confirm::{Control, Report, SetHold, Subject as _, Vote},
+    confirm::{Control, Report, SetPause, Subject as _, Vote},
     legacy,
     members::RaftMembers,
     upgrade::{self, Migrate},
@@ -29,9 +29,9 @@ enum Earlier {
     #[prost(message, tag = "9")]
     Keep(Pair),
     #[prost(uint64, tag = "11")]
-    Hold(u64),
+    Pause(u64),
     #[prost(message, tag = "12")]
-    EndHold(Pair),
+    EndPause(Pair),
     #[prost(message, tag = "13")]
     Vote(Vote),
     #[prost(message, tag = "15")]
@@ -67,18 +67,18 @@ impl<M: StateMachine> Replica<M> {
         };
 
         match control {
-            Earlier::Migrate(version) => migrate(Migrate { version, hold: 0 }),
-            Earlier::EndHold(Pair(hold, version)) => {
-                migrate(Migrate { version: version.try_into().ok()?, hold })
+            Earlier::Migrate(version) => migrate(Migrate { version, pause: 0 }),
+            Earlier::EndPause(Pair(pause, version)) => {
+                migrate(Migrate { version: version.try_into().ok()?, pause })
             }
-            Earlier::Hold(node) => confirmation(Control::Hold(SetHold { node, ..SetHold::default() })),
+            Earlier::Pause(node) => confirmation(Control::Pause(SetPause { node, ..SetPause::default() })),
             Earlier::Keep(Pair(node, is_by_operator)) => {
-                let may_have_departed = is_by_operator != 0;
-                confirmation(Control::Hold(SetHold {
+                let may_have_diverged = is_by_operator != 0;
+                confirmation(Control::Pause(SetPause {
                     node,
                     keeps_state: true,
-                    may_have_departed,
-                    ..SetHold::default()
+                    may_have_diverged,
+                    ..SetPause::default()
                 }))
             }
             Earlier::Matched(Pair(node, matched)) => {

@@ -20,7 +20,7 @@ use crate::{
 pub(super) trait AnyAdapter<M>: Debug + Send + Sync + UnwindSafe + RefUnwindSafe {
     fn kind(&self) -> Kind;
     fn switch_version(&self, machine: &mut M, switch: Switch);
-    fn rehearse(&self, machine: &M, switch: Switch, twice: bool) -> Result<(), String>;
+    fn dry_run(&self, machine: &M, switch: Switch, twice: bool) -> Result<(), String>;
     fn check_timers(&self, machine: &M, checks_values: bool) -> Result<(), String>;
     fn reset_clock(&self, machine: &mut M, entry: LogId, envelope: Envelope);
     fn rebuild_indexes(&self, machine: &mut M) -> Result<(), StateError>;
@@ -28,7 +28,7 @@ pub(super) trait AnyAdapter<M>: Debug + Send + Sync + UnwindSafe + RefUnwindSafe
     fn release_events(&self, machine: &M, may_show: &dyn Fn(Step) -> bool);
     fn configure(&self, machine: &mut M, settings: Settings);
     fn check_release(&self, machine: &M, check: Check, switch: Option<Switch>) -> Option<BoxFuture<Verdict>>;
-    fn upkeep(&self, machine: &M, is_space_low: bool) -> Option<BoxFuture<()>>;
+    fn maintenance(&self, machine: &M, is_space_low: bool) -> Option<BoxFuture<()>>;
     fn begin_trial(&self, machine: &M, entry: Entry) -> Option<Trial>;
     fn export(&self, machine: &M) -> Result<Bytes, CodecError>;
     fn arbitrary_field(&self, machine: &M) -> Option<String>;
@@ -48,8 +48,8 @@ impl<S: Replicate> AnyAdapter<S::Machine> for PhantomData<fn(S)> {
         S::PrivateAdapter::switch_version(machine, switch);
     }
 
-    fn rehearse(&self, machine: &S::Machine, switch: Switch, twice: bool) -> Result<(), String> {
-        S::PrivateAdapter::rehearse(machine, switch, twice)
+    fn dry_run(&self, machine: &S::Machine, switch: Switch, twice: bool) -> Result<(), String> {
+        S::PrivateAdapter::dry_run(machine, switch, twice)
     }
 
     fn check_timers(&self, machine: &S::Machine, checks_values: bool) -> Result<(), String> {
@@ -89,8 +89,8 @@ impl<S: Replicate> AnyAdapter<S::Machine> for PhantomData<fn(S)> {
         S::PrivateAdapter::check_release(machine, check, switch)
     }
 
-    fn upkeep(&self, machine: &S::Machine, is_space_low: bool) -> Option<BoxFuture<()>> {
-        S::PrivateAdapter::upkeep(machine, is_space_low)
+    fn maintenance(&self, machine: &S::Machine, is_space_low: bool) -> Option<BoxFuture<()>> {
+        S::PrivateAdapter::maintenance(machine, is_space_low)
     }
 
     fn begin_trial(&self, machine: &S::Machine, entry: Entry) -> Option<Trial> {

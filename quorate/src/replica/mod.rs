@@ -218,8 +218,8 @@ impl<M: StateMachine> Replica<M> {
             let result = self.update(entry, update);
             self.publish();
             ReplicaReply::Members(result)
-        } else if self.is_held(entry) {
-            ReplicaReply::Held
+        } else if self.is_paused(entry) {
+            ReplicaReply::Paused
         } else if let Some((envelope, message)) = self.control_in(entry) {
             self.apply_control(entry.id, envelope, &message, runner);
             self.publish();
@@ -277,7 +277,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Returns whether a pause keeps this entry from being applied.
-    fn is_held(&self, entry: &Entry) -> bool {
+    fn is_paused(&self, entry: &Entry) -> bool {
         let is_command = || matches!(entry.payload.clone().try_into(), Ok(sessions::Command::Apply { .. }));
         self.checker.is_paused(&self.state) && is_command()
     }

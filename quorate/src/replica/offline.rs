@@ -50,7 +50,7 @@ impl<M: StateMachine> Replica<M> {
         !self.state.versions.has_pieces() && self.state.members.cluster != 0
     }
 
-    /// Runs the checks of a starting node, and rehearses the migration to this release if it has one.
+    /// Runs the checks of a starting node, and tries the migration to this release if it has one.
     pub(crate) fn check_upgrade(&self) -> Result<(), String> {
         self.state.adapter.check_timers(self.machine(), true)?;
 

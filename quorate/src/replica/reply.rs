@@ -20,7 +20,7 @@ pub enum ReplicaReply {
     /// The reply to a member update.
     Members(Result<Receipt, MembershipError>),
     /// The session command was not applied, because the cluster is paused for a moment. Repeat it.
-    Held,
+    Paused,
     /// The session command was applied, but this replica cannot vouch for its reply. Repeat it.
     Withheld,
     /// The reply to a session command, which must not be shown before a verdict.
@@ -35,7 +35,7 @@ pub struct UnsettledReply {
 }
 
 /// The encodings of the replies that ask for a retry.
-const HELD: &[u8] = &[CONTROL, 1];
+const PAUSED: &[u8] = &[CONTROL, 1];
 const WITHHELD: &[u8] = &[CONTROL, 2];
 
 /// Follows [`CONTROL`] in an [`UnsettledReply`], and precedes its outcomes with their length, and the reply.
@@ -55,7 +55,7 @@ impl From<ReplicaReply> for Bytes {
     fn from(reply: ReplicaReply) -> Self {
         match reply {
             ReplicaReply::Session(reply) => reply.into(),
-            ReplicaReply::Held => Self::from_static(HELD),
+            ReplicaReply::Paused => Self::from_static(PAUSED),
             ReplicaReply::Withheld => Self::from_static(WITHHELD),
             ReplicaReply::Unsettled(UnsettledReply { reply, outcomes }) => {
                 let outcomes = outcomes.encode_length_delimited_to_vec();
@@ -77,7 +77,7 @@ impl TryFrom<Bytes> for ReplicaReply {
 
     fn try_from(bytes: Bytes) -> Result<Self, StateError> {
         let reply = match &bytes[..] {
-            HELD => return Ok(Self::Held),
+            PAUSED => return Ok(Self::Paused),
             WITHHELD => return Ok(Self::Withheld),
             [CONTROL, UNSETTLED, rest @ ..] => {
                 let mut rest = bytes.slice_ref(rest);

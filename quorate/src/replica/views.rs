@@ -16,7 +16,7 @@ use crate::{
 
 /// What the node itself reads.
 pub(crate) trait View: Readable {
-    fn upkeep(&self, is_space_low: bool) -> Option<BoxFuture<()>>;
+    fn maintenance(&self, is_space_low: bool) -> Option<BoxFuture<()>>;
 
     /// Begins to try an encoded command on a copy of the state, as if it were the next entry.
     fn begin_trial(&self, command: Bytes) -> Option<Trial>;
@@ -38,15 +38,15 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Like [`upgrade::View::rehearse`], but it does not catch a panic.
+    /// Like [`upgrade::View::dry_run`], but it does not catch a panic.
     pub(super) fn try_migration(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String> {
-        let hold = self.checker.current_hold().filter(|hold| !hold.keeps_state);
-        let position = hold.map_or((self.state.last.unwrap_or(LogId::ZERO), envelope), position_of);
+        let pause = self.checker.current_pause().filter(|pause| !pause.keeps_state);
+        let position = pause.map_or((self.state.last.unwrap_or(LogId::ZERO), envelope), position_of);
         let switch = self.state.versions.switch_to(version, position);
 
-        // During a hold, commands are waiting, so the migration runs only once.
-        let runs_twice = hold.is_none();
-        self.state.adapter.rehearse(self.machine(), switch, runs_twice)
+        // During a pause, commands are waiting, so the migration runs only once.
+        let runs_twice = pause.is_none();
+        self.state.adapter.dry_run(self.machine(), switch, runs_twice)
     }
 }
 
@@ -57,8 +57,8 @@ impl<M: StateMachine> Readable for Replica<M> {
 }
 
 impl<M: StateMachine> View for Replica<M> {
-    fn upkeep(&self, is_space_low: bool) -> Option<BoxFuture<()>> {
-        self.state.adapter.upkeep(self.machine(), is_space_low)
+    fn maintenance(&self, is_space_low: bool) -> Option<BoxFuture<()>> {
+        self.state.adapter.maintenance(self.machine(), is_space_low)
     }
 
     fn begin_trial(&self, command: Bytes) -> Option<Trial> {
@@ -128,7 +128,7 @@ impl<M: StateMachine> upgrade::View for Replica<M> {
         self.state.versions.is_manual(&self.state.members)
     }
 
-    fn rehearse(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String> {
+    fn dry_run(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String> {
         catch(|| self.try_migration(version, envelope))
             .unwrap_or_else(|panic| Err(format!("copying, encoding or hashing the state {panic}")))
     }

@@ -14,7 +14,7 @@ use super::{
     store::{Checkpoint, FILE, TableFile},
 };
 use crate::{
-    app::{Engine, Export, Managed, Upkeep},
+    app::{Engine, Export, Maintenance, Managed},
     apply::{Check, Context, Settings},
     codec::{self, Declined, print::Value, printable},
     confirm::Repeat,
@@ -360,8 +360,8 @@ impl<S: TableService> Managed for Rows<S> {
         self.tx.stored.as_ref().map(|stored| stored.usage(self.tx.summary.bytes)).unwrap_or_default()
     }
 
-    fn upkeep(&self, is_space_low: bool) -> Option<Upkeep> {
-        self.file.as_ref().map(|file| file.upkeep(is_space_low))
+    fn maintenance(&self, is_space_low: bool) -> Option<Maintenance> {
+        self.file.as_ref().map(|file| file.maintenance(is_space_low))
     }
 
     fn rebuild_indexes(&mut self) -> Result<(), StateError> {

@@ -234,7 +234,7 @@ async fn tables_behave_like_a_map() {
                 model = durable.clone();
                 rows.scratch().unwrap().check(Check::RecentSteps, Arc::default()).unwrap();
             }
-            11 => assert_eq!(rows.upkeep(false).unwrap()().unwrap(), None),
+            11 => assert_eq!(rows.maintenance(false).unwrap()().unwrap(), None),
             12..20 => readers.insert(0, (rows.detach().unwrap(), model.clone())),
             _ => {
                 let writes: Vec<_> = (0..4).map(|_| Write::draw(|| cx.random())).collect();
@@ -316,7 +316,7 @@ async fn idle_tables_fold_their_removals_and_a_start_gives_the_space_back() {
     rows.tx_for_test().remove_range(TEXTS, ..950);
     commit(&mut rows);
     while runs(rows.view()) > 0 {
-        rows.upkeep(false).unwrap()().unwrap();
+        rows.maintenance(false).unwrap()().unwrap();
         rows.tidy();
     }
     assert!(rows.usage().reusable > 1 << 20);
@@ -328,7 +328,7 @@ async fn idle_tables_fold_their_removals_and_a_start_gives_the_space_back() {
 
 /// Returns what a whole pass of the scrubber reports.
 fn scrub(rows: &Rows<Writes>) -> Option<String> {
-    (0..10).filter_map(|_| rows.upkeep(false).unwrap()().unwrap()).last()
+    (0..10).filter_map(|_| rows.maintenance(false).unwrap()().unwrap()).last()
 }
 
 #[tokio::test]

@@ -81,7 +81,7 @@ impl EnvelopeWriter {
     }
 
     /// Returns an envelope for a migration whose result is dropped, so that its time need not be confirmed.
-    pub(crate) fn for_rehearsal(&self) -> Option<Envelope> {
+    pub(crate) fn for_dry_run(&self) -> Option<Envelope> {
         let (resets, _) = self.stopwatch.resets();
         let time = self.time().unwrap_or_else(|| ConfirmedTime { wall: Some(self.clock.own()), resets });
 

@@ -52,7 +52,7 @@ impl Ticker {
                         continue;
                     }
 
-                    let failed = || self.confirm.standing().count.verdicts.failed;
+                    let failed = || self.confirm.findings().count.verdicts.failed;
                     let (began, failed_before) = (Instant::now(), failed());
 
                     let is_applied = self.tick().await;

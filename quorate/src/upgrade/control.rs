@@ -32,10 +32,10 @@ pub(crate) struct InitialPiece {
 pub(crate) struct Migrate {
     #[prost(uint32, tag = "1")]
     pub(crate) version: u32,
-    /// The hold in which that was rehearsed, and which it ends. With 0, it follows the initial state, and goes to the
+    /// The pause in which that had its dry run, and which it ends. With 0, it follows the initial state, and goes to the
     /// version of the founders, even if that is 1.
     #[prost(uint64, tag = "2")]
-    pub(crate) hold: u64,
+    pub(crate) pause: u64,
 }
 
 #[derive(prost::Message)]

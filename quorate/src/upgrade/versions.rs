@@ -8,7 +8,7 @@ use super::{CurrentVersion, InitialPiece};
 use crate::{
     apply::Switch,
     codec::{envelope::Envelope, names::Application},
-    confirm::{Announcement, Hold},
+    confirm::{Announcement, Pause},
     error::Stopped,
     legacy,
     members::MemberList,
@@ -148,7 +148,7 @@ impl Versions {
         self.recorded?.initial_hash
     }
 
-    /// Returns the highest version to which the state may be migrated without a hold, if there is one.
+    /// Returns the highest version to which the state may be migrated without a pause, if there is one.
     pub(crate) fn next_version(&self, members: &MemberList, is_legacy: bool) -> Option<u32> {
         if self.awaits_first_version() {
             return first_version(members);
@@ -219,7 +219,7 @@ impl Versions {
         self.names.commands.iter().filter(|name| !known.contains(name)).cloned().collect()
     }
 
-    /// Returns the version that each member runs and has rehearsed. A node that is still joining may never succeed, and an
+    /// Returns the version that each member runs and offers. A node that is still joining may never succeed, and an
     /// absent one may never return, so they do not count.
     pub(crate) fn offers(&self, members: &MemberList) -> impl Iterator<Item = (NodeId, u32)> {
         let MemberList { members, joining, absent, .. } = members;
@@ -238,32 +238,38 @@ impl Versions {
 
     // ---- switching ----
 
-    /// Returns the hold that `node` begins in `entry`, in order to switch, unless no switch is due.
-    pub(crate) fn hold_for_switch(
+    /// Returns the pause that `node` begins in `entry`, in order to switch, unless no switch is due.
+    pub(crate) fn pause_for_switch(
         &self,
         members: &MemberList,
         entry: LogId,
         envelope: Option<Envelope>,
         node: u64,
-    ) -> Option<Hold> {
-        let may_hold = self.offered_version(members).is_some() && self.announcement_of(node).is_some();
-        if !may_hold {
+    ) -> Option<Pause> {
+        let may_pause = self.offered_version(members).is_some() && self.announcement_of(node).is_some();
+        if !may_pause {
             return None;
         }
 
         let envelope = envelope.map(|envelope| envelope.seal(&[]).into()).unwrap_or_default();
-        Some(Hold { index: entry.index.0, term: entry.term.0, node, envelope, ..Hold::default() })
+        Some(Pause { index: entry.index.0, term: entry.term.0, node, envelope, ..Pause::default() })
     }
 
-    /// Returns whether the entry that ends `hold` may switch to `version`. `confirmed` is the last confirmation.
-    pub(crate) fn may_switch(&self, members: &MemberList, version: u32, hold: &Hold, confirmed: u64) -> bool {
+    /// Returns whether the entry that ends `pause` may switch to `version`. `confirmed` is the last confirmation.
+    pub(crate) fn may_switch(
+        &self,
+        members: &MemberList,
+        version: u32,
+        pause: &Pause,
+        confirmed: u64,
+    ) -> bool {
         let is_offered = self
             .offered_version(members)
             .is_some_and(|offered| (self.version() + 1..=offered).contains(&version));
 
-        // The rehearsal vouches only for the confirmed state at the hold.
-        let is_confirmed = confirmed >= hold.index;
-        is_offered && is_confirmed && !hold.keeps_state
+        // The dry run vouches only for the confirmed state at the pause.
+        let is_confirmed = confirmed >= pause.index;
+        is_offered && is_confirmed && !pause.keeps_state
     }
 
     /// Returns the migration to `version`, as if it ran in `entry`.
@@ -279,7 +285,7 @@ impl Versions {
 
     /// Binds the cluster to the names of the release with which `node` has switched it.
     pub(crate) fn adopt_names_of(&mut self, node: u64) {
-        let names = self.announcement_of(node).map(|holder| holder.application.clone());
+        let names = self.announcement_of(node).map(|announcement| announcement.application.clone());
         self.releases.commands_of_version = names.clone().unwrap_or_default().commands;
         self.releases.application = names;
     }
@@ -323,7 +329,7 @@ fn first_version(members: &MemberList) -> Option<u32> {
     members.started().map(|member| member.app_version).min()
 }
 
-/// Returns the entry that began a hold, and its envelope.
-pub(crate) fn position_of(hold: &Hold) -> (LogId, Option<Envelope>) {
-    (LogId::new(Term(hold.term), Index(hold.index)), Envelope::open(&hold.envelope).0)
+/// Returns the entry that began a pause, and its envelope.
+pub(crate) fn position_of(pause: &Pause) -> (LogId, Option<Envelope>) {
+    (LogId::new(Term(pause.term), Index(pause.index)), Envelope::open(&pause.envelope).0)
 }

@@ -114,7 +114,7 @@ async fn an_idle_replica_repairs_itself_and_keeps_its_id() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_departs_again_stops_and_a_restart_heals_it() {
+async fn a_replica_that_diverges_again_stops_and_a_restart_heals_it() {
     let mut cluster = start(|builder| builder).await;
     let victim = cluster.node(2).clone();
     corrupt(&victim, 1000).await;
@@ -373,7 +373,7 @@ async fn a_busy_cluster_is_rolled_back_and_a_tie_keeps_the_leaders_replies() {
     let roll_back =
         async |position| within(site.builder(position).start(Tally::<1>::default())).await.unwrap();
 
-    // The first node departs again and again, and must still finish its start.
+    // The first node diverges again and again, and must still finish its start.
     let is_done = AtomicBool::new(false);
     let load = async {
         while !is_done.load(SeqCst) {

@@ -119,7 +119,7 @@ async fn a_migration_that_fails_leaves_the_old_version_in_force() {
 }
 
 #[tokio::test]
-async fn a_manual_switch_can_be_rolled_back_and_is_rehearsed_on_the_state_that_it_changes() {
+async fn a_manual_switch_can_be_rolled_back_and_is_tried_on_the_state_that_it_changes() {
     let site = Site::new(3);
     let manual = |builder: quorate::Builder| builder.switch_manually(true);
     let old = site.start_each(manual, |_| till::<Full, 1>()).await;

@@ -16,7 +16,7 @@ async fn until_standby(observer: &Node<Counter>, standby: NodeId) {
 }
 
 #[tokio::test]
-async fn a_standby_takes_the_seat_of_a_dead_voter_so_that_another_may_die() {
+async fn a_standby_replaces_a_dead_voter_so_that_another_may_die() {
     let mut site = Site::new(3);
     let mut nodes = site.start_each(|builder| builder.voters(3), |_| Counter::default()).await;
     site.addresses.push(address());

@@ -182,7 +182,7 @@ async fn a_state_that_cannot_be_serialized_is_reported_until_it_is_corrected() {
 }
 
 #[tokio::test]
-async fn a_rehearsal_that_panics_outside_migrate_is_reported() {
+async fn a_dry_run_that_panics_outside_migrate_is_reported() {
     #[derive(Default, Serialize, Deserialize)]
     struct Fragile<const VERSION: u32>(u64);
 

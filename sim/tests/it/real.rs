@@ -101,7 +101,7 @@ fn rollbacks_and_divergence_reach_their_rare_paths() {
 
 #[test]
 fn lasting_faults_are_reproducible_and_reach_their_paths() {
-    let counts = ["leaders replaced", "machines replaced", "seats taken by a standby"];
+    let counts = ["leaders replaced", "machines replaced", "voters replaced by a standby"];
     check_workload("lasting", Options::new(0), 8, counts);
 }
 

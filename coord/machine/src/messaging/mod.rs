@@ -21,7 +21,7 @@ use super::{
 };
 use access_keys::AccessKeys;
 pub(super) use payload::Payload;
-pub use query::Rehearsal;
+pub use query::DryRun;
 pub(super) use scope::{Kind, Moment, Scope};
 
 /// Queues, streams and access keys. Cloning takes constant time.

@@ -20,12 +20,12 @@ const MAX_KEY_BYTES: usize = 8 << 20;
 
 /// What a request would do in a state.
 #[derive(Debug)]
-pub struct Rehearsal {
+pub struct DryRun {
     /// `None` if the request would change the state, or is too large.
     pub response: Option<ExecuteResponse>,
     /// About how much its operations return or visit. If it is too large, this is a lower bound.
     pub bytes: u64,
-    /// Whether `bytes` would exceed the limit of the rehearsal.
+    /// Whether `bytes` would exceed the limit of the dry run.
     pub is_too_large: bool,
 }
 
@@ -63,19 +63,19 @@ impl Machine {
     /// Like [`Machine::query_messaging`], but gives up after `max_bytes`, and also measures a request that must be
     /// proposed.
     #[doc(hidden)]
-    pub fn rehearse(
+    pub fn dry_run(
         &self,
         author: &Author,
         request: &ExecuteRequest,
         time_ms: u64,
         max_bytes: u64,
-    ) -> Result<Rehearsal, KvError> {
+    ) -> Result<DryRun, KvError> {
         let mut scope = Scope::new(&self.auth, author, self.moment(), time_ms);
         scope.max_bytes = max_bytes;
         let response = self.query(request, &scope)?;
         let bytes = scope.response_bytes.get();
         let is_too_large = scope.is_cut.get() || bytes > max_bytes;
-        Ok(Rehearsal { response: response.filter(|_| !is_too_large), bytes, is_too_large })
+        Ok(DryRun { response: response.filter(|_| !is_too_large), bytes, is_too_large })
     }
 
     fn query(&self, request: &ExecuteRequest, scope: &Scope<'_>) -> Result<Option<ExecuteResponse>, KvError> {

@@ -11,7 +11,7 @@ use quorate_coord_api::pb::{
         stream_operation::Action as Stream,
     },
 };
-use quorate_coord_machine::{AuthError, MAX_ANSWER_BYTES, Machine, Rehearsal};
+use quorate_coord_machine::{AuthError, DryRun, MAX_ANSWER_BYTES, Machine};
 use tokio::{
     sync::{MutexGuard, SemaphorePermit},
     time::{Instant, sleep_until},
@@ -45,14 +45,14 @@ const FEW_ENTRIES: u64 = 16;
 /// What a request finds in the local state.
 struct Attempt {
     author: Author,
-    rehearsal: Rehearsal,
+    dry_run: DryRun,
     /// The signal of each source.
     seen: Vec<(Source, Option<u64>)>,
 }
 
 impl Attempt {
     const fn must_propose(&self) -> bool {
-        self.rehearsal.response.is_none() && !self.rehearsal.is_too_large
+        self.dry_run.response.is_none() && !self.dry_run.is_too_large
     }
 }
 
@@ -113,8 +113,8 @@ impl<'a> Poll<'a> {
         let (mut has_yielded, mut claims) = (false, None::<Claims>);
         loop {
             let released = receive.map(|(rivals, _)| rivals.released.notified());
-            let Attempt { author, rehearsal, seen } = self.attempt().await?;
-            let Rehearsal { response, bytes, is_too_large } = rehearsal;
+            let Attempt { author, dry_run, seen } = self.attempt().await?;
+            let DryRun { response, bytes, is_too_large } = dry_run;
             if let Some(response) = response {
                 claims = None;
                 if self.is_final(&response)
@@ -270,9 +270,9 @@ impl<'a> Poll<'a> {
                 machine.check_ranges(keys, limits.txn_keys)?;
                 machine.check_answer(keys, limits.answer_bytes.min(MAX_ANSWER_BYTES))?;
             }
-            let rehearsal = machine.rehearse(author, &request, time_ms, SMALL_BYTES)?;
+            let dry_run = machine.dry_run(author, &request, time_ms, SMALL_BYTES)?;
             let seen = sources.iter().map(|source| (source.clone(), source.signal(machine))).collect();
-            Ok(Attempt { author: author.clone(), rehearsal, seen })
+            Ok(Attempt { author: author.clone(), dry_run, seen })
         };
 
         let precedes_write = self.stale && !self.is_current && self.sources.is_empty();

@@ -9,7 +9,7 @@ use tracing::info;
 use super::{Checker, Subject};
 use crate::{
     codec::{hash::StateHash, markers::CONTROL},
-    confirm::{Cause, Control, Count, Hold, Outcomes, Report, SetHold},
+    confirm::{Cause, Control, Count, Outcomes, Pause, Report, SetPause},
     members::RaftMembers,
     problem::catch,
 };
@@ -64,33 +64,33 @@ impl Checker {
     }
 
     /// Pauses the cluster, so that the state of a member can replace any other.
-    pub(crate) fn hold_to_keep(&mut self, state: &mut dyn Subject, index: Index, set: SetHold) {
-        let SetHold { node, keeps_state, may_have_departed, rollback, .. } = set;
+    pub(crate) fn pause_to_keep(&mut self, state: &mut dyn Subject, index: Index, set: SetPause) {
+        let SetPause { node, keeps_state, may_have_diverged, rollback, .. } = set;
         if state.members().members.iter().any(|known| known.id == node) {
             info!(%index, "the state of node {node} is about to replace any other");
             let index = index.0;
-            self.hold(
+            self.pause(
                 state,
-                Hold { index, node, keeps_state, may_have_departed, rollback, ..Hold::default() },
+                Pause { index, node, keeps_state, may_have_diverged, rollback, ..Pause::default() },
             );
         }
     }
 
-    /// Ends the hold that began at `index`, and returns it, unless it has ended already.
-    pub(crate) fn end_hold(&mut self, index: u64) -> Option<Hold> {
-        let hold = self.count.hold.clone().filter(|hold| hold.index == index)?;
+    /// Ends the pause that began at `index`, and returns it, unless it has ended already.
+    pub(crate) fn end_pause(&mut self, index: u64) -> Option<Pause> {
+        let pause = self.count.pause.clone().filter(|pause| pause.index == index)?;
         self.count.release();
-        Some(hold)
+        Some(pause)
     }
 
-    pub(crate) fn hold(&mut self, state: &mut dyn Subject, hold: Hold) {
-        let index = Index(hold.index);
-        self.count.hold(hold);
+    pub(crate) fn pause(&mut self, state: &mut dyn Subject, pause: Pause) {
+        let index = Index(pause.index);
+        self.count.pause(pause);
         self.hash_for(state, index);
     }
 
-    pub(crate) const fn current_hold(&self) -> Option<&Hold> {
-        self.count.hold.as_ref()
+    pub(crate) const fn current_pause(&self) -> Option<&Pause> {
+        self.count.pause.as_ref()
     }
 
     /// Notes that a command of `bytes` may have changed the state.
@@ -147,7 +147,7 @@ impl Checker {
             return;
         }
         if self.has_given_up {
-            self.depart(index, Cause::Choice);
+            self.diverge(index, Cause::Choice);
             return;
         }
 
@@ -157,7 +157,7 @@ impl Checker {
         }
 
         let hash = if self.checks.compares { self.split_hash(state) } else { None };
-        self.shared.standing().own.insert(index.0, hash);
+        self.shared.findings().own.insert(index.0, hash);
         self.shared.hashed().compared = Some((index, hash));
         self.compare_at = index;
     }
@@ -201,7 +201,7 @@ impl Checker {
         self.shared.is_full.set(false);
 
         let index = self.count.confirmed.index;
-        let own = self.shared.standing().own.remove(&index);
+        let own = self.shared.findings().own.remove(&index);
         self.outcomes.confirm(index);
 
         // The record no longer needs the outcomes so far. After later changes, it would take another pass over the state.
@@ -228,7 +228,7 @@ impl Checker {
 
         // The hash of a hand-written state machine is comparable only within a run. Nor could it be repaired alone.
         let has_matched_among_peers =
-            || self.shared.standing().matched == confirmed && state.members().members.len() > 1;
+            || self.shared.findings().matched == confirmed && state.members().members.len() > 1;
         let is_comparable = self.kind.is_typed() || has_matched_among_peers();
         if !is_at_rest || !is_comparable || !self.checks.compares {
             return None;
@@ -246,21 +246,21 @@ impl Checker {
         let is_chosen = is_new && confirmed.is_chosen;
         if differs {
             let cause = if is_chosen { Cause::Choice } else { Cause::Hash };
-            self.depart(Index(confirmed.index), cause);
+            self.diverge(Index(confirmed.index), cause);
             return false;
         }
 
         let was_withdrawn = self.is_withdrawn();
-        self.shared.update_standing(|standing| {
-            standing.matched = confirmed.index;
-            standing.is_witness = confirmed.hash.is_none() || own.is_some();
-            standing.is_inherited = false;
+        self.shared.update_findings(|findings| {
+            findings.matched = confirmed.index;
+            findings.is_witness = confirmed.hash.is_none() || own.is_some();
+            findings.is_inherited = false;
 
-            // A match ends a departure only if this state was just chosen. Any other replica that has departed must be
+            // A match ends a divergence only if this state was just chosen. Any other replica that has diverged must be
             // repaired, even if later commands have hidden the difference.
-            standing.departure.take_if(|_| is_chosen && !self.shared.is_damaged.get());
-            standing.is_rolling_back &= standing.departure.is_some() || self.count.rollback.is_some();
-            self.shared.is_withdrawn.set(standing.departure.is_some());
+            findings.divergence.take_if(|_| is_chosen && !self.shared.is_damaged.get());
+            findings.is_rolling_back &= findings.divergence.is_some() || self.count.rollback.is_some();
+            self.shared.is_withdrawn.set(findings.divergence.is_some());
         });
 
         if was_withdrawn && !self.is_withdrawn() {
@@ -270,7 +270,7 @@ impl Checker {
     }
 
     /// Withdraws a state that is not the confirmed one, unless the operator has accepted whatever the replay computes.
-    pub(super) fn depart(&self, index: Index, cause: Cause) {
+    pub(super) fn diverge(&self, index: Index, cause: Cause) {
         if self.shared.is_accepting.get() {
             return;
         }
@@ -280,12 +280,12 @@ impl Checker {
         let may_be_corrupt =
             cause == Cause::Hash && is_in_memory && !is_in_replay && self.rebuilds_until.is_none();
 
-        self.shared.update_standing(|standing| {
-            let is_first = standing.departure.is_none();
+        self.shared.update_findings(|findings| {
+            let is_first = findings.divergence.is_none();
             self.shared.is_withdrawn.set(true);
-            standing.depart(index.0, is_in_replay, cause);
-            if let Some(departure) = standing.departure.as_mut().filter(|_| is_first) {
-                departure.may_rebuild = may_be_corrupt && !standing.is_rolling_back;
+            findings.diverge(index.0, is_in_replay, cause);
+            if let Some(divergence) = findings.divergence.as_mut().filter(|_| is_first) {
+                divergence.may_rebuild = may_be_corrupt && !findings.is_rolling_back;
             }
         });
     }
@@ -301,7 +301,7 @@ impl Checker {
     /// Starts again from a snapshot, which was confirmed.
     pub(crate) fn trust_snapshot(&mut self, is_rebuild: bool) {
         self.has_given_up = false;
-        self.known_confirmation = if is_rebuild { self.shared.standing().confirmed() } else { 0 };
+        self.known_confirmation = if is_rebuild { self.shared.findings().confirmed() } else { 0 };
         self.unconfirmed_bytes = 0;
         self.shared.is_full.set(false);
         self.shared.is_withdrawn.set(false);
@@ -311,13 +311,13 @@ impl Checker {
             self.outcomes.begin(self.count.latest());
         }
 
-        let mut standing = self.shared.standing();
-        standing.own.clear();
-        standing.matched = 0;
-        standing.departure = None;
-        standing.is_inherited = false;
-        standing.is_rolling_back = false;
-        standing.restores += 1;
+        let mut findings = self.shared.findings();
+        findings.own.clear();
+        findings.matched = 0;
+        findings.divergence = None;
+        findings.is_inherited = false;
+        findings.is_rolling_back = false;
+        findings.restores += 1;
     }
 
     /// Returns the count as it is stored.
@@ -328,13 +328,13 @@ impl Checker {
     /// Tells the node what the count has become.
     pub(super) fn publish_count(&self, state: &dyn Subject) {
         let count = self.stored_count();
-        self.shared.is_held.set(self.is_paused(state));
-        self.shared.update_standing(|standing| {
-            standing.own.retain(|index, _| count.open.iter().any(|comparison| comparison.index == *index));
-            standing.is_rolling_back |= count.rollback.is_some();
-            standing.count = count;
-            standing.set_undecided(&self.undecided);
-            standing.broken_at = self.broken_at.map(|index| index.0);
+        self.shared.is_paused.set(self.is_paused(state));
+        self.shared.update_findings(|findings| {
+            findings.own.retain(|index, _| count.open.iter().any(|comparison| comparison.index == *index));
+            findings.is_rolling_back |= count.rollback.is_some();
+            findings.count = count;
+            findings.set_undecided(&self.undecided);
+            findings.broken_at = self.broken_at.map(|index| index.0);
         });
     }
 }

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use quorate_core::{Entry, Frozen, Index, LogId};
 
-use super::{Count, Failure, Outcomes, Record, Repeat, Shared, Standing};
+use super::{Count, Failure, Findings, Outcomes, Record, Repeat, Shared};
 use crate::{
     codec::Step,
     env::{Disk, Kind},
@@ -130,7 +130,7 @@ pub(crate) struct Checker {
 impl Checker {
     pub(crate) fn new(kind: Kind, shared: Arc<Shared>, problems: Arc<Problems>, fault: Arc<Fault>) -> Self {
         // An earlier replica of this start may have tried a backup.
-        *shared.standing() = Standing::default();
+        *shared.findings() = Findings::default();
 
         Self {
             count: Count::default(),
@@ -159,10 +159,10 @@ impl Checker {
     /// Sets the node's checks, and what its replay must reproduce.
     pub(crate) fn set_checks(&mut self, state: &dyn Subject, checks: Checks, record: Option<Record>) {
         self.checks = checks;
-        let mut standing = self.shared.standing();
-        standing.departure.take_if(|_| self.shared.is_accepting.get());
-        self.shared.is_withdrawn.set(standing.departure.is_some());
-        drop(standing);
+        let mut findings = self.shared.findings();
+        findings.divergence.take_if(|_| self.shared.is_accepting.get());
+        self.shared.is_withdrawn.set(findings.divergence.is_some());
+        drop(findings);
 
         // The replay passes only the entries after the checkpoint.
         self.expected = record.filter(|record| record.index > state.applied().index.0);
@@ -219,7 +219,7 @@ impl Checker {
     /// Returns whether commands are not applied for now.
     pub(crate) fn is_paused(&self, state: &dyn Subject) -> bool {
         // In a dispute, each replica would give its own reply.
-        self.current_hold().is_some() || (self.count.disputed > 0 && !state.has_earlier_rules())
+        self.current_pause().is_some() || (self.count.disputed > 0 && !state.has_earlier_rules())
     }
 
     /// Returns whether the runtime compares the hashes after `entry`.

@@ -49,7 +49,7 @@ impl Checker {
     }
 
     /// Returns why the state is not the one that the cluster had. `matched` is the last comparison at which it was.
-    pub(crate) fn departure(&self, matched: &mut u64) -> Option<String> {
+    pub(crate) fn divergence(&self, matched: &mut u64) -> Option<String> {
         if let Some(failure) = self.undecided.iter().find(|failure| failure.build == BUILD) {
             let what = self.shared.failures.explanation(failure.step).unwrap_or_default();
             return Some(format!(
@@ -58,14 +58,14 @@ impl Checker {
             ));
         }
 
-        let standing = self.shared.standing();
-        let Some(departure) = standing.departure else {
-            *matched = standing.matched.max(*matched);
+        let findings = self.shared.findings();
+        let Some(divergence) = findings.divergence else {
+            *matched = findings.matched.max(*matched);
             return None;
         };
 
-        let index = departure.index;
-        Some(match departure.cause {
+        let index = divergence.index;
+        Some(match divergence.cause {
             Cause::Choice => format!(
                 "at index {index}, an operator has chosen a state that the log does not lead to. Stop before that, or start \
                  at a later moment"

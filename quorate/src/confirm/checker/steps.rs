@@ -32,7 +32,7 @@ impl Checker {
         if !own.iter().map(outcome).eq(verdict.failures().map(|failure| outcome(&failure))) {
             let overruled = own.iter().map(|own| own.step).find(|step| !verdict.failed.contains(step));
             let step = overruled.unwrap_or(verdict.through);
-            self.depart(Index(verdict.through.index), Cause::Verdict { step, witness: verdict.node });
+            self.diverge(Index(verdict.through.index), Cause::Verdict { step, witness: verdict.node });
         }
     }
 
@@ -50,7 +50,7 @@ impl Checker {
         let overruled = self.undecided.partition_point(|failure| failure.step.index <= index);
         let first = self.undecided.drain(..overruled).next();
         if let Some(first) = first.filter(|_| !self.is_withdrawn()) {
-            self.depart(Index(index), Cause::Failure(first.step));
+            self.diverge(Index(index), Cause::Failure(first.step));
         }
     }
 
@@ -65,7 +65,7 @@ impl Checker {
         if new.is_empty() {
             // The leader settles them.
             if !self.is_shared() && self.rebuilds_until.is_none() {
-                self.shared.update_standing(|standing| standing.count.changed = index.0);
+                self.shared.update_findings(|findings| findings.count.changed = index.0);
             }
             return false;
         }
@@ -160,17 +160,17 @@ impl Checker {
 
         // A rebuild starts from a snapshot that precedes the broken step. One that includes the step comes from a peer.
         let broken_at = self.broken_at.take();
-        let mut standing = self.shared.standing();
-        let is_repair = standing.departure.is_some_and(|departure| departure.may_rebuild);
+        let mut findings = self.shared.findings();
+        let is_repair = findings.divergence.is_some_and(|divergence| divergence.may_rebuild);
         let is_rebuild =
             broken_at.or(is_repair.then_some(last)).is_some_and(|at| self.shared.changed_at() < at.0);
 
         // Until its end, the node must neither show nor report the past.
         if is_rebuild && is_repair {
-            standing.broken_at = Some(last.0);
+            findings.broken_at = Some(last.0);
             failures.are_undecided.set(true);
         }
-        drop(standing);
+        drop(findings);
 
         self.rebuilds_until = is_rebuild.then_some(last);
         if !is_rebuild {

@@ -17,9 +17,9 @@ pub(crate) struct History {
     /// This replica's hashes at the open comparisons. Only `comparison` and `hash` are used.
     #[prost(message, repeated, tag = "3")]
     own: Vec<HashReport>,
-    /// Where this replica has departed from the confirmed state, if it has.
+    /// Where this replica has diverged from the confirmed state, if it has.
     #[prost(uint64, optional, tag = "4")]
-    departed_at: Option<u64>,
+    diverged_at: Option<u64>,
     #[prost(message, required, tag = "5")]
     outcomes: Outcomes,
 }
@@ -59,7 +59,7 @@ impl Checker {
 
     /// Returns whether a verdict has given a step another outcome than this replica has.
     pub(crate) fn is_overruled(&self) -> bool {
-        self.shared.standing().departure.is_some_and(|departure| departure.cause.is_outcome())
+        self.shared.findings().divergence.is_some_and(|divergence| divergence.cause.is_outcome())
     }
 
     /// Returns whether the state comes from a replay that has yet to be verified.
@@ -86,10 +86,10 @@ impl Checker {
             self.shared.set_replaying(false);
         }
 
-        // A replica that has departed keeps its last checkpoint. That has the hash by which a restart finds the
-        // departure again, and a corrected release can go on from there. The exception is a state that is being chosen,
+        // A replica that has diverged keeps its last checkpoint. That has the hash by which a restart finds the
+        // divergence again, and a corrected release can go on from there. The exception is a state that is being chosen,
         // because its snapshot is written from a checkpoint.
-        let is_being_chosen = self.current_hold().is_some_and(|hold| self.shared.is_chosen_at(hold.index));
+        let is_being_chosen = self.current_pause().is_some_and(|pause| self.shared.is_chosen_at(pause.index));
         let is_discarded = self.shared.is_withdrawn.get() && !is_being_chosen;
         if self.has_given_up || is_discarded {
             return None;
@@ -99,20 +99,20 @@ impl Checker {
             return None;
         }
 
-        let own = self.shared.standing().own.clone().into_iter();
+        let own = self.shared.findings().own.clone().into_iter();
         let own =
             own.map(|(comparison, hash)| HashReport { comparison, hash, ..HashReport::default() }).collect();
-        let departed_at = self.shared.standing().departure.map(|departure| departure.index);
-        Some(History { own, departed_at, outcomes: self.outcomes.clone() })
+        let diverged_at = self.shared.findings().divergence.map(|divergence| divergence.index);
+        Some(History { own, diverged_at, outcomes: self.outcomes.clone() })
     }
 
     pub(crate) fn resume(&mut self, history: History) {
         self.outcomes = history.outcomes;
-        let mut standing = self.shared.standing();
-        standing.own = history.own.iter().map(|own| (own.comparison, own.hash)).collect();
-        standing.is_inherited = true;
-        if let Some(index) = history.departed_at {
-            standing.depart(index, true, Cause::Hash);
+        let mut findings = self.shared.findings();
+        findings.own = history.own.iter().map(|own| (own.comparison, own.hash)).collect();
+        findings.is_inherited = true;
+        if let Some(index) = history.diverged_at {
+            findings.diverge(index, true, Cause::Hash);
         }
     }
 }

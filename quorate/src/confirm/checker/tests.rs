@@ -79,7 +79,7 @@ fn a_checkpoint_waits_for_a_verdict_until_that_is_overdue() {
 #[test]
 fn a_withdrawn_state_is_stored_without_its_failures() {
     let mut checker = after_a_failure();
-    checker.depart(Index(FAILED.index), Cause::Hash);
+    checker.diverge(Index(FAILED.index), Cause::Hash);
     checker.publish(&Idle::default());
 
     // If the operator keeps this state, no verdict on them is going to come.

@@ -8,7 +8,7 @@ use tracing::error;
 use super::{Confirmer, View, reporting::TICKS_PER_COMPARISON};
 use crate::{
     codec::Step,
-    confirm::{Obstacle, Shared, Standing, Unsettled},
+    confirm::{Findings, Obstacle, Shared, Unsettled},
     error::{Error, Result, Stopped},
     problem::{Problem, ProblemKind},
 };
@@ -36,7 +36,7 @@ pub(crate) async fn until_settled(
 ) -> bool {
     tokio::select! {
         biased;
-        holds = shared.until(|standing| standing.count.judge(result)) => holds,
+        holds = shared.until(|findings| findings.count.judge(result)) => holds,
         _ = raft.stopped() => false,
     }
 }
@@ -59,7 +59,7 @@ impl Confirmer {
         if timeout_at(deadline, ended).await.is_ok() && Instant::now() < deadline {
             return Ok(());
         }
-        Err(Error::Unavailable(if self.shared.standing().is_disputed() {
+        Err(Error::Unavailable(if self.shared.findings().is_disputed() {
             dispute().to_string()
         } else {
             UNDECIDED.into()
@@ -108,11 +108,11 @@ impl Confirmer {
         let mut saved = 0;
         let mut last_round = Instant::now();
         loop {
-            let seen = |standing: &Standing| (standing.first_undecided(), standing.count.verdicts.failed);
-            let before = seen(&self.shared.standing());
-            let changed = self.shared.until(|standing| (seen(standing) != before).then_some(()));
+            let seen = |findings: &Findings| (findings.first_undecided(), findings.count.verdicts.failed);
+            let before = seen(&self.shared.findings());
+            let changed = self.shared.until(|findings| (seen(findings) != before).then_some(()));
             let _tick = timeout(self.node.tick, changed).await;
-            let (first, failed) = seen(&self.shared.standing());
+            let (first, failed) = seen(&self.shared.findings());
 
             failure = first.map(|step| failure.filter(|it| it.0 == step).unwrap_or((step, Instant::now())));
             match failure.filter(|(_, since)| since.elapsed() >= self.node.tick * OVERDUE_TICKS) {
@@ -141,7 +141,7 @@ impl Confirmer {
 
     /// Does what takes a pass over the state, or need not be timely.
     async fn check_at_leisure(&self) {
-        if self.shared.standing().is_disputed() {
+        if self.shared.findings().is_disputed() {
             error!(node = %self.node.raft.id(), "this node serves nothing: {}", dispute());
             self.report_arbitrary_hash().await;
         } else if self.node.has_started.get() {
@@ -174,7 +174,7 @@ impl Confirmer {
             return;
         }
 
-        let count = self.shared.standing().count.clone();
+        let count = self.shared.findings().count.clone();
         let obstacle = count.verdicts.check_failure(step, &count.voters, &count.voters).err();
         let Step { index, position } = step;
 
@@ -211,14 +211,14 @@ impl Confirmer {
         if self.shared.is_withdrawn.get() {
             return Some(self.repair_problem());
         }
-        self.shared.standing().is_disputed().then(dispute)
+        self.shared.findings().is_disputed().then(dispute)
     }
 
     pub(crate) fn rollback_problem(&self) -> Option<Problem> {
         let what = "a build is being rolled back, so a node that computes another state fetches one instead of stopping";
         let advice = "Restart the remaining nodes with the previous release. To call that off, run `quorate cluster \
             keep-state MEMBER` without `--rollback`";
-        let is_rolling_back = self.shared.standing().count.rollback.is_some();
+        let is_rolling_back = self.shared.findings().count.rollback.is_some();
         is_rolling_back.then(|| Problem::new(ProblemKind::Migration, what, advice))
     }
 }

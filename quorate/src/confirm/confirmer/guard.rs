@@ -55,9 +55,9 @@ impl SnapshotGuard for Guard {
             let confirmer = confirmer.ok_or("the node is starting")?;
 
             // The chosen member writes its snapshot first. Only then does its report confirm that state.
-            let hold = confirmer.shared.standing().hold().cloned();
-            let is_chosen = hold.is_some_and(|hold| {
-                hold.keeps_state && hold.node == confirmer.node.raft.id().0 && hold.index <= at.0
+            let pause = confirmer.shared.findings().pause().cloned();
+            let is_chosen = pause.is_some_and(|pause| {
+                pause.keeps_state && pause.node == confirmer.node.raft.id().0 && pause.index <= at.0
             });
             if is_chosen {
                 return Ok(());
@@ -69,7 +69,7 @@ impl SnapshotGuard for Guard {
                 // Or the one that a confirmation lacks, because its state is being replaced. This node has matched
                 // every confirmation so far, and none is disputed.
                 Err(Unconfirmed::Unanswered)
-                    if is_for_peer && confirmer.shared.standing().count.verdicts.aside().next().is_some() =>
+                    if is_for_peer && confirmer.shared.findings().count.verdicts.aside().next().is_some() =>
                 {
                     Ok(())
                 }
@@ -82,11 +82,11 @@ impl SnapshotGuard for Guard {
         if self.shared.is_withdrawn.get() {
             return true;
         }
-        self.shared.standing().is_in_doubt()
+        self.shared.findings().is_in_doubt()
     }
 
     fn obsolete_through(&self) -> Index {
-        let obsolete = self.shared.standing().count.obsolete;
+        let obsolete = self.shared.findings().count.obsolete;
         Index(obsolete.max(self.obsolete.load(Relaxed)))
     }
 

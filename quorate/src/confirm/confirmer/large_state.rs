@@ -22,7 +22,7 @@ impl Confirmer {
     /// Returns the time until this node's next turn. The followers' turns follow each other on the wall clock, so a wrong
     /// clock only lets two of them overlap.
     pub(super) fn time_until_turn(&self, length: Duration) -> Duration {
-        let count = self.shared.standing().count.clone();
+        let count = self.shared.findings().count.clone();
         let leader = self.node.raft.leadership().borrow().leader;
         let mut followers = count.voters;
         followers.retain(|id| Some(NodeId(*id)) != leader);
@@ -46,7 +46,7 @@ impl Confirmer {
             return Vec::new();
         }
 
-        let confirmed = self.shared.standing().count.confirmed.clone();
+        let confirmed = self.shared.findings().count.confirmed.clone();
 
         // If most voters abstain, nothing shows that they have the state that this node has hashed.
         if confirmed.hash.is_none() && !self.abstains() {

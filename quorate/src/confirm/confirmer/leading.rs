@@ -7,7 +7,7 @@ use tracing::warn;
 
 use super::Confirmer;
 use crate::{
-    confirm::{Announcement, Control, Duty, Leader, Peers, SetHold},
+    confirm::{Announcement, Control, Duty, Leader, Peers, SetPause},
     task::POLL,
 };
 
@@ -44,11 +44,11 @@ impl Confirmer {
         let mut peers_at: Option<Instant> = None;
         let mut last_duty = None;
         loop {
-            let changed = self.shared.standing_changed();
-            let is_waiting = leader.is_waiting(&self.shared.standing());
+            let changed = self.shared.findings_changed();
+            let is_waiting = leader.is_waiting(&self.shared.findings());
 
             // A voter that has just returned may be able to apply a step that has failed here.
-            let has_failure = self.shared.standing().first_undecided().is_some();
+            let has_failure = self.shared.findings().first_undecided().is_some();
             if !is_waiting {
                 (peers, peers_at) = (Peers::default(), None);
             } else if has_failure || peers_at.is_none_or(|at| at.elapsed() >= look) {
@@ -56,7 +56,7 @@ impl Confirmer {
             }
 
             let pace = (self.shared.changed_at(), self.check_interval());
-            let duty = leader.next_duty(&self.shared.standing(), &peers, pace, Instant::now());
+            let duty = leader.next_duty(&self.shared.findings(), &peers, pace, Instant::now());
             match &duty {
                 // The last entry has had no effect, so another at once would have none either.
                 Some(_) if duty == last_duty && duty != Some(Duty::Compare) => sleep(look).await,
@@ -68,9 +68,9 @@ impl Confirmer {
                     }
                 }
                 None => {
-                    let pause =
+                    let delay =
                         if is_waiting { look } else { leader.until_comparison(pace.1, Instant::now()) };
-                    let _time_to_look = timeout(pause, changed).await;
+                    let _time_to_look = timeout(delay, changed).await;
                 }
             }
             last_duty = duty.filter(|duty| Some(duty) != last_duty.as_ref());
@@ -85,13 +85,13 @@ impl Confirmer {
             Duty::Silence(node) => {
                 Control::Announce(Announcement { node, is_silent: true, ..Announcement::default() })
             }
-            Duty::EndHold(index) => {
+            Duty::EndPause(index) => {
                 warn!(node, "resuming commands, because the member that has paused them has not done so");
-                Control::end_hold(index)
+                Control::end_pause(index)
             }
             Duty::KeepOwnState => {
-                let rollback = self.shared.standing().count.rollback;
-                Control::Hold(SetHold { node, keeps_state: true, rollback, ..SetHold::default() })
+                let rollback = self.shared.findings().count.rollback;
+                Control::Pause(SetPause { node, keeps_state: true, rollback, ..SetPause::default() })
             }
         }
     }

@@ -6,14 +6,14 @@
 //! | `leading` | Proposes what only the leader may |
 //! | `doubt` | Lets callers wait for a doubt to end, and tells the operator about one that lasts |
 //! | `repair` | Undoes a failed step, and replaces a state that is not the confirmed one |
-//! | `holds` | Chooses one member's state |
+//! | `pauses` | Chooses one member's state |
 //! | `guard`, `large_state` | Let only a confirmed state become a snapshot, and followers take turns at a large one |
 
 mod doubt;
 mod guard;
-mod holds;
 mod large_state;
 mod leading;
+mod pauses;
 mod repair;
 mod reporting;
 
@@ -61,7 +61,7 @@ pub(crate) struct Confirmer {
     disk: Arc<dyn Disk>,
     /// Whether the node's directory was in use before this start.
     has_run_before: bool,
-    /// Locked while this node switches the version, which ends its own hold.
+    /// Locked while this node switches the version, which ends its own pause.
     switching: Mutex<()>,
 }
 
@@ -86,7 +86,7 @@ impl Confirmer {
         confirmer
     }
 
-    /// Keeps [`Confirmer::tend_holds`] from ending this node's hold for a switch. One switch runs at a time.
+    /// Keeps [`Confirmer::end_own_pauses`] from ending this node's pause for a switch. One switch runs at a time.
     pub(crate) async fn begin_switch(&self) -> MutexGuard<'_, ()> {
         self.switching.lock().await
     }
@@ -104,7 +104,7 @@ impl Confirmer {
         self.node.problems.clear("replay", ProblemKind::Stalled);
 
         // This wakes the tasks that wait for the flag.
-        self.shared.update_standing(|_| {});
+        self.shared.update_findings(|_| {});
     }
 
     pub(crate) async fn until_caught_up(&self) {
@@ -123,14 +123,14 @@ impl Confirmer {
 
     /// Notes that the node's start has returned, and wakes the tasks that wait for that.
     pub(crate) fn finish_start(&self) {
-        self.shared.update_standing(|_| self.node.has_started.set(true));
+        self.shared.update_findings(|_| self.node.has_started.set(true));
     }
 
     pub(crate) async fn prepare_shutdown(&self) {
         self.settle_before_shutdown().await;
 
         // The next start may not reproduce this state, and a sole node has nobody to fetch it from.
-        let is_rolling_back = self.shared.standing().count.rollback.is_some();
+        let is_rolling_back = self.shared.findings().count.rollback.is_some();
         if (is_rolling_back || self.shared.unreproducible() > 0)
             && self.node.operations.stop_reason().is_none()
         {

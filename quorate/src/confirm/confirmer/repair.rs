@@ -1,4 +1,4 @@
-//! Undoes a failed step in memory, and repairs or stops a replica that has departed from the confirmed state
+//! Undoes a failed step in memory, and repairs or stops a replica that has diverged from the confirmed state
 //! (decision 67).
 
 use quorate_core::{Index, NodeId};
@@ -8,24 +8,24 @@ use tracing::{error, info, warn};
 use super::{Confirmer, View, reporting::TICKS_PER_COMPARISON};
 use crate::{
     cluster::backup::{DIVERGED, Series},
-    confirm::{Cause, Control, Departure},
+    confirm::{Cause, Control, Divergence},
     env::backup_file::Source,
     error::Stopped,
     problem::{Problem, ProblemKind},
 };
 
-/// A replica that departs again within this many ticks of a repair stops. Its release or its machine is at fault.
+/// A replica that diverges again within this many ticks of a repair stops. Its release or its machine is at fault.
 const PROBATION_TICKS: u32 = 600;
 
 /// After this many attempts to restore its own snapshot, a node stops.
 const REBUILD_ATTEMPTS: u32 = 3;
 
-/// The pause after a snapshot that has had no effect grows with the square of the attempts, up to about a minute.
+/// The delay after a snapshot that has had no effect grows with the square of the attempts, up to about a minute.
 const MAX_ATTEMPTS_COUNTED: u32 = 25;
 
 /// What is wrong with the state.
 enum Fault {
-    Departed,
+    Diverged,
     /// A step at this index has left it half changed.
     Broken(Index),
     /// The tables are damaged in pages that no command has needed. They serve until a peer's have arrived.
@@ -39,29 +39,29 @@ impl Confirmer {
         let mut idle_attempts: u32 = 0;
 
         // No state is fetched before this, unless it is for another reason than the last time.
-        let mut pause: Option<(bool, Instant)> = None;
+        let mut delay: Option<(bool, Instant)> = None;
         loop {
-            let is_paused = |is_idle| {
-                pause.is_some_and(|(was_idle, until)| was_idle == is_idle && Instant::now() < until)
+            let is_delayed = |is_idle| {
+                delay.is_some_and(|(was_idle, until)| was_idle == is_idle && Instant::now() < until)
             };
-            let found = self.shared.until(|standing| match standing.broken_at {
-                _ if standing.departure.is_some() => (!is_paused(false)).then_some(Fault::Departed),
+            let found = self.shared.until(|findings| match findings.broken_at {
+                _ if findings.divergence.is_some() => (!is_delayed(false)).then_some(Fault::Diverged),
                 Some(index) => Some(Fault::Broken(Index(index))),
                 None => {
                     let is_due =
-                        self.shared.has_idle_damage.get() && self.node.has_started.get() && !is_paused(true);
+                        self.shared.has_idle_damage.get() && self.node.has_started.get() && !is_delayed(true);
                     is_due.then_some(Fault::IdleDamage)
                 }
             });
-            let fault = match pause {
+            let fault = match delay {
                 Some((_, until)) => timeout_at(until, found).await.ok(),
                 None => Some(found.await),
             };
 
             match fault {
-                None => pause = None,
+                None => delay = None,
                 Some(Fault::Broken(index)) => self.rebuild(index).await,
-                Some(Fault::Departed) => {
+                Some(Fault::Diverged) => {
                     let began = Instant::now();
                     let is_on_probation =
                         repaired_at.is_some_and(|at| at.elapsed() < self.node.tick * PROBATION_TICKS);
@@ -71,7 +71,7 @@ impl Confirmer {
                         // A client may repeat the command, and each repair costs a peer a snapshot.
                         Some(Cause::Failure(_) | Cause::Verdict { .. }) => {
                             let took = began.elapsed().min(self.node.tick * TICKS_PER_COMPARISON);
-                            pause = Some((false, Instant::now() + took));
+                            delay = Some((false, Instant::now() + took));
                         }
                         Some(Cause::Choice | Cause::Damage) | None => {}
                     }
@@ -86,7 +86,7 @@ impl Confirmer {
                     // The peers may be damaged too, and each attempt moves the leadership.
                     idle_attempts = if self.shared.has_idle_damage.get() { idle_attempts + 1 } else { 0 };
                     let wait = self.node.tick * idle_attempts.clamp(1, MAX_ATTEMPTS_COUNTED).pow(2);
-                    pause = Some((true, Instant::now() + wait));
+                    delay = Some((true, Instant::now() + wait));
                 }
             }
         }
@@ -104,31 +104,31 @@ impl Confirmer {
 
             // The leader may have sent a snapshot meanwhile.
             sleep(self.node.tick).await;
-            if self.shared.standing().broken_at != Some(index.0) || self.shared.is_withdrawn.get() {
+            if self.shared.findings().broken_at != Some(index.0) || self.shared.is_withdrawn.get() {
                 return;
             }
         }
     }
 
-    /// Replaces the state of a replica that has departed, or stops the node. Returns the cause, unless that was expected.
+    /// Replaces the state of a replica that has diverged, or stops the node. Returns the cause, unless that was expected.
     async fn repair(&self, is_on_probation: bool) -> Option<Cause> {
         // A later entry may have chosen another state, or the leader may be sending a snapshot.
         self.until_caught_up_or_stuck().await;
-        let departure = self.shared.standing().departure?;
-        let is_rolling_back = self.shared.standing().is_rolling_back;
+        let divergence = self.shared.findings().divergence?;
+        let is_rolling_back = self.shared.findings().is_rolling_back;
         let node = self.node.raft.id();
-        let index = Index(departure.index);
+        let index = Index(divergence.index);
 
         // A step that has failed may have left no state to look at.
-        let part = if departure.cause == Cause::Hash { self.report_arbitrary_hash().await } else { None };
-        if let Some(reason) = self.reason_to_stop(departure, is_on_probation, part) {
+        let part = if divergence.cause == Cause::Hash { self.report_arbitrary_hash().await } else { None };
+        if let Some(reason) = self.reason_to_stop(divergence, is_on_probation, part) {
             return self.node.stop_and_wait(reason).await;
         }
         if self.replica.read_slowly(View::takes_snapshots).await == Some(false) {
             return self.node.stop_and_wait(Stopped::Diverged { node, index }).await;
         }
 
-        if departure.cause != Cause::Damage {
+        if divergence.cause != Cause::Damage {
             error!(%node, %index, "this node's state is not the confirmed one; it serves nothing until it is repaired");
         }
 
@@ -136,15 +136,15 @@ impl Confirmer {
         tokio::select! {
             biased;
             () = self.avoid_leadership() => {}
-            () = self.replace_state(departure) => {}
+            () = self.replace_state(divergence) => {}
         }
-        Some(departure.cause).filter(|cause| !is_rolling_back || cause.is_outcome())
+        Some(divergence.cause).filter(|cause| !is_rolling_back || cause.is_outcome())
     }
 
     async fn fetch_intact_state(&self) {
         self.move_past_own_snapshot().await;
 
-        let confirmed = Index(self.shared.standing().confirmed());
+        let confirmed = Index(self.shared.findings().confirmed());
         if let Err(error) = self.node.raft.replace_state(self.sources(), confirmed).await {
             warn!(node = %self.node.raft.id(), %error, "no peer has sent a state to replace the damaged one");
         }
@@ -166,34 +166,34 @@ impl Confirmer {
     /// Returns why a repair would not help, or would only hide a faulty release.
     fn reason_to_stop(
         &self,
-        departure: Departure,
+        divergence: Divergence,
         is_on_probation: bool,
         part: Option<String>,
     ) -> Option<Stopped> {
-        let is_alone = self.shared.standing().count.voters == [self.node.raft.id().0];
+        let is_alone = self.shared.findings().count.voters == [self.node.raft.id().0];
 
         // A peer's snapshot would hide a changed `apply`, so a bad release would spread.
-        let is_release_wrong = !self.node.has_started.get() && !departure.is_inherited;
+        let is_release_wrong = !self.node.has_started.get() && !divergence.is_inherited;
         let is_suspect = is_release_wrong || is_on_probation;
 
         // An overruled replica fetches a state however often that happens, unless it is starting and its failure
         // contradicts a confirmed hash.
-        let is_cause_excused = match departure.cause {
+        let is_cause_excused = match divergence.cause {
             Cause::Hash => false,
             Cause::Failure(_) => !is_release_wrong,
             Cause::Choice | Cause::Verdict { .. } | Cause::Damage => true,
         };
-        let may_fetch = self.shared.standing().is_rolling_back || is_cause_excused || !is_suspect;
+        let may_fetch = self.shared.findings().is_rolling_back || is_cause_excused || !is_suspect;
         if may_fetch && !is_alone {
             return None;
         }
 
-        if let Cause::Failure(step) | Cause::Verdict { step, .. } = departure.cause {
+        if let Cause::Failure(step) | Cause::Verdict { step, .. } = divergence.cause {
             return Some(self.shared.failures.applied_elsewhere(step));
         }
 
-        let index = Index(departure.index);
-        let is_replaying_own_log = self.has_run_before && departure.is_in_replay;
+        let index = Index(divergence.index);
+        let is_replaying_own_log = self.has_run_before && divergence.is_in_replay;
         let is_own_past = is_alone || is_replaying_own_log;
         if !self.node.has_started.get() && is_own_past {
             Some(Stopped::StateChanged { index: Some(index), part })
@@ -212,7 +212,7 @@ impl Confirmer {
                 let _repeated = self.node.raft.transfer_leadership(Some(*successor)).await;
             }
 
-            // The successor may have departed too, and hand it back.
+            // The successor may have diverged too, and hand it back.
             sleep(self.node.tick * attempt.min(TICKS_PER_COMPARISON)).await;
         }
     }
@@ -228,21 +228,21 @@ impl Confirmer {
     }
 
     /// Returns once the state has been replaced, by a repair or by the leader's snapshot.
-    async fn replace_state(&self, departure: Departure) {
+    async fn replace_state(&self, divergence: Divergence) {
         let node = self.node.raft.id();
-        let mut restores = self.shared.standing().restores;
-        if !departure.cause.is_outcome() {
-            self.set_state_aside(departure.index).await;
+        let mut restores = self.shared.findings().restores;
+        if !divergence.cause.is_outcome() {
+            self.set_state_aside(divergence.index).await;
         }
-        if self.shared.standing().departure.is_some_and(|departure| departure.may_rebuild) {
+        if self.shared.findings().divergence.is_some_and(|divergence| divergence.may_rebuild) {
             self.rebuild_from_own_log().await;
-            restores = self.shared.standing().restores;
+            restores = self.shared.findings().restores;
         }
 
         for attempt in 1_u32.. {
-            let current = self.shared.standing().clone();
+            let current = self.shared.findings().clone();
             let is_restored = current.restores != restores;
-            let Some(Departure { index, .. }) = current.departure.filter(|_| !is_restored) else {
+            let Some(Divergence { index, .. }) = current.divergence.filter(|_| !is_restored) else {
                 info!(%node, "this node's state was replaced by the confirmed one");
                 return;
             };
@@ -251,28 +251,28 @@ impl Confirmer {
             let fetched = self.node.raft.replace_state(self.sources(), Index(index)).await;
             let Err(error) = fetched else {
                 // The snapshot may have no effect, and for a reason that lasts. So the next attempt waits.
-                let restored = self.shared.until(|standing| (standing.restores != restores).then_some(()));
-                let pause = self.node.tick / 10 * attempt.min(MAX_ATTEMPTS_COUNTED).pow(2);
-                let _retries = timeout(pause, restored).await;
+                let restored = self.shared.until(|findings| (findings.restores != restores).then_some(()));
+                let delay = self.node.tick / 10 * attempt.min(MAX_ATTEMPTS_COUNTED).pow(2);
+                let _retries = timeout(delay, restored).await;
                 continue;
             };
             warn!(%node, %error, "{}", self.repair_problem());
 
             let changed =
-                self.shared.until(|standing| (standing.departure != current.departure).then_some(()));
+                self.shared.until(|findings| (findings.divergence != current.divergence).then_some(()));
             let _retries = timeout(self.node.tick * attempt.min(TICKS_PER_COMPARISON), changed).await;
         }
     }
 
-    /// Undoes a corruption of the memory without a peer. If the result departs too, the node stands aside.
+    /// Undoes a corruption of the memory without a peer. If the result diverges too, the node stands aside.
     async fn rebuild_from_own_log(&self) {
         self.move_past_own_snapshot().await;
         if let Err(error) = self.node.raft.rebuild_state(self.shared.origin.get()).await {
             warn!(node = %self.node.raft.id(), %error, "cannot apply the log again");
         }
 
-        self.shared.update_standing(|standing| {
-            standing.departure.iter_mut().for_each(|departure| departure.may_rebuild = false);
+        self.shared.update_findings(|findings| {
+            findings.divergence.iter_mut().for_each(|divergence| divergence.may_rebuild = false);
         });
     }
 
@@ -293,11 +293,11 @@ impl Confirmer {
 
     /// Returns the other members that have had the confirmed state.
     fn sources(&self) -> Vec<NodeId> {
-        let standing = self.shared.standing();
-        let mut members = standing.count.confirmed.members.clone();
+        let findings = self.shared.findings();
+        let mut members = findings.count.confirmed.members.clone();
 
         // The witness comes first: it has the outcome that the verdict has given the step.
-        if let Some(Departure { cause: Cause::Verdict { witness, .. }, .. }) = standing.departure {
+        if let Some(Divergence { cause: Cause::Verdict { witness, .. }, .. }) = findings.divergence {
             members.retain(|member| *member != witness);
             members.insert(0, witness);
         }

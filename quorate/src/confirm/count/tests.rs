@@ -64,22 +64,22 @@ fn removing_a_voter_can_complete_a_majority() {
 }
 
 #[test]
-fn a_chosen_member_confirms_alone_and_only_during_its_hold() {
+fn a_chosen_member_confirms_alone_and_only_during_its_pause() {
     let mut count = count(&[1, 2, 3]);
     for (node, hash) in [(1, GOOD), (2, BAD), (3, WORSE)] {
         report(&mut count, node, 20, hash);
     }
 
-    let hold = |index| Hold { index, node: 1, keeps_state: true, ..Hold::default() };
-    count.hold(hold(30));
+    let pause = |index| Pause { index, node: 1, keeps_state: true, ..Pause::default() };
+    count.pause(pause(30));
     count.release();
     assert!(!report(&mut count, 1, 30, GOOD) && count.disputed > 0);
 
-    count.hold(hold(40));
+    count.pause(pause(40));
     count.compare(41);
     assert!(!report(&mut count, 2, 40, BAD) && !report(&mut count, 3, 40, BAD));
     assert!(report(&mut count, 1, 40, GOOD));
-    assert_eq!((count.hold, count.obsolete, count.disputed, count.open.len()), (None, 40, 0, 0));
+    assert_eq!((count.pause, count.obsolete, count.disputed, count.open.len()), (None, 40, 0, 0));
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn a_learner_is_proven_only_by_a_confirmation_after_it_was_added() {
 fn a_rollback_lasts_until_another_build_is_shared_at_a_confirmation() {
     let mut count = count(&[1]);
     count.announce(25, 1, Some(7));
-    count.hold(Hold { index: 30, node: 1, keeps_state: true, rollback: Some(7), ..Hold::default() });
+    count.pause(Pause { index: 30, node: 1, keeps_state: true, rollback: Some(7), ..Pause::default() });
     report(&mut count, 1, 30, BAD);
 
     for (index, build, expected) in [(40, 7, Some(7)), (50, crate::confirm::STOPPING, Some(7)), (60, 8, None)]

@@ -22,7 +22,7 @@ use crate::{
     env::Kind,
     error::{Error, Result},
     once::{KeyStore, Keys},
-    upgrade::rehearsal,
+    upgrade::dry_run,
 };
 
 impl<E> Sealed for OnDisk<E> {}
@@ -146,15 +146,15 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         machine.executor.migrate::<OnDisk<E>>(&mut machine.opened, switch, None);
     }
 
-    fn rehearse(machine: &DiskMachine<E>, switch: Switch, twice: bool) -> Result<(), String> {
+    fn dry_run(machine: &DiskMachine<E>, switch: Switch, twice: bool) -> Result<(), String> {
         // Without a copy to migrate, only the timers can be checked.
         let Some(mut copy) = machine.opened.scratch() else {
-            return rehearsal::check_timers::<OnDisk<E>>(&machine.executor.timing, true);
+            return dry_run::check_timers::<OnDisk<E>>(&machine.executor.timing, true);
         };
-        rehearsal::migrate::<OnDisk<E>>(&machine.executor, &mut copy, switch.clone())?;
+        dry_run::migrate::<OnDisk<E>>(&machine.executor, &mut copy, switch.clone())?;
 
         if twice && let Some(second) = machine.opened.scratch() {
-            rehearsal::repeat::<OnDisk<E>>(&machine.executor, second, switch, &copy)?;
+            dry_run::repeat::<OnDisk<E>>(&machine.executor, second, switch, &copy)?;
         }
         Ok(())
     }
@@ -164,7 +164,7 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
     }
 
     fn check_timers(machine: &DiskMachine<E>, checks_values: bool) -> Result<(), String> {
-        rehearsal::check_timers::<OnDisk<E>>(&machine.executor.timing, checks_values)
+        dry_run::check_timers::<OnDisk<E>>(&machine.executor.timing, checks_values)
     }
 
     fn check_release(
@@ -175,8 +175,8 @@ impl<E: Engine> Adapter<OnDisk<E>> for DiskAdapter {
         machine.check_release(check, switch)
     }
 
-    fn upkeep(machine: &DiskMachine<E>, is_space_low: bool) -> Option<BoxFuture<()>> {
-        machine.upkeep(is_space_low)
+    fn maintenance(machine: &DiskMachine<E>, is_space_low: bool) -> Option<BoxFuture<()>> {
+        machine.maintenance(is_space_low)
     }
 
     fn reset_clock(machine: &mut DiskMachine<E>, entry: LogId, envelope: Envelope) {

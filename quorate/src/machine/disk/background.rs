@@ -1,4 +1,4 @@
-//! Runs an engine's reads, upkeep and checks on other threads.
+//! Runs an engine's reads, maintenance and checks on other threads.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -17,7 +17,7 @@ use crate::{
     apply::{Check, Switch, Verdict},
     env::Flag,
     error::{Error, Result, Stopped},
-    upgrade::rehearsal,
+    upgrade::dry_run,
 };
 
 /// Tells a job that its caller has gone.
@@ -66,9 +66,9 @@ impl<E: Engine> DiskMachine<E> {
         })
     }
 
-    /// See [`Adapter::upkeep`](crate::apply::Adapter::upkeep).
-    pub(super) fn upkeep(&self, is_space_low: bool) -> Option<BoxFuture<()>> {
-        let job = self.opened.engine.managed()?.upkeep(is_space_low);
+    /// See [`Adapter::maintenance`](crate::apply::Adapter::maintenance).
+    pub(super) fn maintenance(&self, is_space_low: bool) -> Option<BoxFuture<()>> {
+        let job = self.opened.engine.managed()?.maintenance(is_space_low);
         let dir = self.opened.dir.clone();
 
         Some(Box::pin(async move {
@@ -103,8 +103,8 @@ impl<E: Engine> DiskMachine<E> {
                 // The migration would drop an index that the release has merely forgotten.
                 run(&mut current, Check::Indexes)?;
 
-                // The rehearsal reports a migration that fails, and the node then serves the rows as they are.
-                match rehearsal::migrate::<OnDisk<E>>(&executor, &mut migrated, switch) {
+                // The dry run reports a migration that fails, and the node then serves the rows as they are.
+                match dry_run::migrate::<OnDisk<E>>(&executor, &mut migrated, switch) {
                     Ok(_) => run(&mut migrated, check),
                     Err(_) => run(&mut current, check),
                 }

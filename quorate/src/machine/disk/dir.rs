@@ -321,7 +321,7 @@ impl EngineDir {
 
     fn can_repair(&self) -> bool {
         let is_peer = |id: &u64| *id != self.owner.node.0;
-        let has_peers = self.monitor.confirm.standing().count.voters.iter().any(is_peer);
+        let has_peers = self.monitor.confirm.findings().count.voters.iter().any(is_peer);
         self.is_managed.get() && has_peers
     }
 }

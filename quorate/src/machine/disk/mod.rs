@@ -28,7 +28,7 @@ use crate::{
     error::Error,
     once::{Keys, Remembered},
     timers::Timing,
-    upgrade::rehearsal,
+    upgrade::dry_run,
 };
 use dir::{EngineDir, Opened, Saved};
 
@@ -101,7 +101,7 @@ impl<E: Engine> DiskMachine<E> {
         mut timing: Timing,
         convert: impl Fn(&[u8]) -> Bytes,
     ) -> Result<(), StateError> {
-        rehearsal::check_timers::<OnDisk<E>>(&timing, true)?;
+        dry_run::check_timers::<OnDisk<E>>(&timing, true)?;
 
         // Tables keep the keys as rows, and any other engine leaves them in the `Timing` (decision 60).
         if let Some(managed) = self.opened.engine.managed_mut() {

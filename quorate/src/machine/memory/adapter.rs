@@ -19,7 +19,7 @@ use crate::{
     env::Kind,
     error::{Error, Result},
     problem::catch,
-    upgrade::rehearsal,
+    upgrade::dry_run,
 };
 
 impl<A: Service> Sealed for A {}
@@ -110,15 +110,15 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
         machine.executor.migrate::<A>(&mut machine.app, switch, None);
     }
 
-    fn rehearse(machine: &Machine<A>, switch: Switch, twice: bool) -> Result<(), String> {
+    fn dry_run(machine: &Machine<A>, switch: Switch, twice: bool) -> Result<(), String> {
         let mut copy = machine.app.clone();
-        rehearsal::migrate::<A>(&machine.executor, &mut copy, switch.clone())?;
+        dry_run::migrate::<A>(&machine.executor, &mut copy, switch.clone())?;
 
         // Unlike a clone, a decoded copy has hash maps with other orders.
         if twice
             && let Ok(bytes) = codec::encode(&machine.app)
             && let Ok(second) = codec::decode(&bytes)
-            && let Err(why) = rehearsal::repeat::<A>(&machine.executor, second, switch, &copy)
+            && let Err(why) = dry_run::repeat::<A>(&machine.executor, second, switch, &copy)
         {
             return Err(why);
         }
@@ -129,7 +129,7 @@ impl<A: Service> Adapter<A> for MemoryAdapter {
     }
 
     fn check_timers(machine: &Machine<A>, checks_values: bool) -> Result<(), String> {
-        rehearsal::check_timers::<A>(&machine.executor.timing, checks_values)
+        dry_run::check_timers::<A>(&machine.executor.timing, checks_values)
     }
 
     fn reset_clock(machine: &mut Machine<A>, entry: LogId, envelope: Envelope) {

@@ -7,22 +7,22 @@
 //! | `publish` | Publishes this node's record | Every node |
 //! | `reconcile` | Initializes the list and carries out membership requests | The leader |
 //! | `policy` | Decides how to handle a request | |
-//! | `seats`, `attendance` | Decides which members vote, from how long each has been silent | The leader |
+//! | `standbys`, `liveness` | Decides which members vote, from how long each has been silent | The leader |
 //! | `peers` | Syncs the transport with the list, and detects this node's removal | Every node |
 //! | `client` | Reads the list, submits updates and waits for their outcome | The caller |
 //! | `clock` | The time with which a timeline begins | |
 //! | `erased` | Hides the state machine's type from all of these | |
 
-mod attendance;
 mod client;
 mod clock;
 mod erased;
+mod liveness;
 mod peers;
 mod policy;
 mod publish;
 mod reconcile;
 mod register;
-mod seats;
+mod standbys;
 pub(crate) mod view;
 
 use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
@@ -41,7 +41,7 @@ pub(crate) use erased::RegistryType;
 pub use peers::{Link, PeerControl, addresses};
 pub(crate) use reconcile::without_address;
 pub use register::NewStore;
-pub(crate) use seats::Seats;
+pub(crate) use standbys::StandbyRule;
 
 /// Delay before retrying after a failure.
 const RETRY: Duration = Duration::from_millis(500);
@@ -77,7 +77,7 @@ pub struct Options {
     /// The cluster has assigned this node's id, so it is never [`Expelled::Unknown`].
     pub(crate) is_admitted: bool,
     /// Lets the leader demote and promote members by itself.
-    pub(crate) seats: Option<Seats>,
+    pub(crate) standby_rule: Option<StandbyRule>,
     pub(crate) clock: Option<Arc<dyn Clock>>,
 }
 
@@ -96,7 +96,7 @@ impl Options {
             new_store: None,
             may_dial: None,
             is_admitted: false,
-            seats: None,
+            standby_rule: None,
             clock: None,
         }
     }
@@ -168,7 +168,7 @@ impl Controllers {
             new_store,
             may_dial,
             is_admitted,
-            seats,
+            standby_rule,
             clock,
         } = options;
 
@@ -228,7 +228,7 @@ impl Controllers {
                 reconcile::run(
                     client.clone(),
                     policy,
-                    seats,
+                    standby_rule,
                     known.clone(),
                     clock.clone(),
                     for_reconcile.clone(),

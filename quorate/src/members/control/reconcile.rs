@@ -1,5 +1,5 @@
 //! Runs on the leader (decision 19): initializes the member list from Raft's membership, carries out the
-//! pending request, and keeps the [seats](super::seats) filled.
+//! pending request, and replaces silent voters with [standbys](super::standbys).
 //!
 //! The reconciler keeps no state that another leader would need. A request stays in the replicated state until Raft's
 //! membership satisfies it, so a new leader continues where the previous one stopped. Updates carry the leader's term,
@@ -14,11 +14,11 @@ use tracing::{info, warn};
 
 use super::{
     Client, Clock, RETRY,
-    attendance::Attendance,
     erased::unproven,
+    liveness::Liveness,
     micros,
     policy::{Decision, Learners, Policy, after_refusal, replaced_by},
-    seats::{Seats, Step},
+    standbys::{StandbyRule, Step},
     view::{View, Views, newest},
 };
 use crate::members::{Beginning, Change, MemberList, Outcome, Record, Request};
@@ -26,20 +26,20 @@ use crate::members::{Beginning, Change, MemberList, Outcome, Record, Request};
 /// Delay after a successful step, to let it take effect.
 const STEP_DELAY: Duration = Duration::from_millis(20);
 
-/// Reconciles whenever this node is the leader. `known` lists the other members in its configuration. Without `seats`, only
+/// Reconciles whenever this node is the leader. `known` lists the other members in its configuration. Without `standby_rule`, only
 /// the operator demotes and removes members.
 pub(super) async fn run(
     client: Client,
     policy: Policy,
-    seats: Option<Seats>,
+    standby_rule: Option<StandbyRule>,
     known: Vec<Record>,
     clock: Arc<dyn Clock>,
     mut views: Views,
 ) {
     let mut leadership = client.node.leadership();
-    let mut attendance = Attendance::default();
-    // With seats, `fill_seats` promotes the new members instead.
-    let promotes = seats.is_none();
+    let mut liveness = Liveness::default();
+    // With a standby rule, `apply_standby_rule` promotes the new members instead.
+    let promotes = standby_rule.is_none();
 
     while let Some(view) = newest(&mut views).await {
         let current = *leadership.borrow_and_update();
@@ -61,13 +61,16 @@ pub(super) async fn run(
         }
 
         let mut pause = None;
-        if let Some(seats) = seats
+        if let Some(standby_rule) = standby_rule
             && is_leader
             && list.members.len() > 1
         {
-            let has_changed = fill_seats(&client, seats, &view, &mut attendance).await;
-            pause =
-                Some(if has_changed || has_proven_joiner { STEP_DELAY * 5 } else { seats.election_timeout });
+            let has_changed = apply_standby_rule(&client, standby_rule, &view, &mut liveness).await;
+            pause = Some(if has_changed || has_proven_joiner {
+                STEP_DELAY * 5
+            } else {
+                standby_rule.election_timeout
+            });
         }
 
         tokio::select! {
@@ -79,14 +82,19 @@ pub(super) async fn run(
     }
 }
 
-/// Takes the step that `seats` asks for. Returns `false` if there is none, or it has failed.
-async fn fill_seats(client: &Client, seats: Seats, view: &View, attendance: &mut Attendance) -> bool {
+/// Takes the step that `standby_rule` asks for. Returns `false` if there is none, or it has failed.
+async fn apply_standby_rule(
+    client: &Client,
+    standby_rule: StandbyRule,
+    view: &View,
+    liveness: &mut Liveness,
+) -> bool {
     let node = &client.node;
     let Ok(status) = node.status().await else { return false };
-    attendance.sample(&status, seats.election_timeout);
+    liveness.sample(&status, standby_rule.election_timeout);
 
     // The view costs nothing, but may be old. It only tells whether a linearizable read is worthwhile.
-    if seats.decide(&attendance.members(&status, &view.list, &view.unproven)).is_none() {
+    if standby_rule.decide(&liveness.members(&status, &view.list, &view.unproven)).is_none() {
         return false;
     }
     let read = client.read(|registry| (registry.member_list().clone(), unproven(registry)));
@@ -101,7 +109,7 @@ async fn fill_seats(client: &Client, seats: Seats, view: &View, attendance: &mut
         return false;
     }
 
-    let Some(step) = seats.decide(&attendance.members(&status, &list, &unproven)) else { return false };
+    let Some(step) = standby_rule.decide(&liveness.members(&status, &list, &unproven)) else { return false };
     info!(node = %node.id(), "{}", step.describe());
     match step {
         Step::Request(kind, id) => {

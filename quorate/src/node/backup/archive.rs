@@ -16,14 +16,14 @@ impl NodeHost {
 
 impl Host for NodeHost {
     fn replaced_at(&self) -> u64 {
-        let count = &self.node.monitor.confirm.standing().count;
+        let count = &self.node.monitor.confirm.findings().count;
         count.obsolete.max(count.rolled_back_at)
     }
 
     fn failed_steps(&self, first: u64, last: u64) -> Option<Vec<Step>> {
         // A replica that waits for a rebuild or a peer's state counts entries as applied without running their steps.
         let monitor = &self.node.monitor;
-        let is_broken = monitor.confirm.standing().broken_at.is_some_and(|index| index <= last);
+        let is_broken = monitor.confirm.findings().broken_at.is_some_and(|index| index <= last);
         let has_run_all = !is_broken && !monitor.confirm.is_withdrawn();
         has_run_all.then(|| monitor.confirm.failures.recent(first, last))
     }

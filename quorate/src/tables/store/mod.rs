@@ -39,7 +39,7 @@ use super::{
     recent::Recent,
 };
 use crate::{
-    app::{Damaged, Upkeep},
+    app::{Damaged, Maintenance},
     env::{Flag, StateDir},
     machine::Rejected,
 };
@@ -87,7 +87,7 @@ pub(super) struct Checkpoint {
     pub(super) data: Vec<u8>,
 }
 
-/// Dropping it closes the file, even while its upkeep runs.
+/// Dropping it closes the file, even while its maintenance runs.
 pub(super) struct TableFile(Arc<Shared>);
 
 struct Shared {
@@ -102,7 +102,7 @@ struct Shared {
     commits: AtomicU64,
 
     is_space_low: Flag,
-    /// The last checkpoint at the previous upkeep.
+    /// The last checkpoint at the previous maintenance.
     checkpoint_seen: AtomicU64,
     scrub: Mutex<Scrub>,
 }
@@ -200,7 +200,7 @@ impl TableFile {
     }
 
     /// Returns a job that checks some pages, and that folds if no checkpoint has done so since the last job.
-    pub(super) fn upkeep(&self, is_space_low: bool) -> Upkeep {
+    pub(super) fn maintenance(&self, is_space_low: bool) -> Maintenance {
         let shared = self.0.clone();
         shared.is_space_low.set(is_space_low);
 

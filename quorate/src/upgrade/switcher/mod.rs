@@ -3,7 +3,7 @@
 //! | Module | Job |
 //! | --- | --- |
 //! | `starting` | Checks that the release fits the stored state |
-//! | `offering` | Rehearses the migration, and offers the version |
+//! | `offering` | Tries the migration, and offers the version |
 //! | `switching`, `backups` | Switch, and keep the state from before |
 
 mod backups;
@@ -54,9 +54,9 @@ pub(crate) trait View: confirm::View {
     /// Returns whether any member has announced that a switch needs the operator's word.
     fn is_manual(&self) -> bool;
 
-    /// Returns why the switch to `version` would fail. During a hold, it tries exactly what the switch does. Otherwise the
+    /// Returns why the switch to `version` would fail. During a pause, it tries exactly what the switch does. Otherwise the
     /// time comes from `envelope`.
-    fn rehearse(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String>;
+    fn dry_run(&self, version: u32, envelope: Option<Envelope>) -> Result<(), String>;
     fn check_timers(&self) -> Result<(), String>;
     /// Begins a check of this release. Its types are those of the state after its own migration.
     fn check_release(&self, check: Check, envelope: Option<Envelope>) -> Option<BoxFuture<Verdict>>;
@@ -144,7 +144,7 @@ impl Switcher {
         let timed_out = |_| Error::Unavailable(format!("no quorum has answered within {patience:?}"));
         self.node.raft.read(|_| ()).await?;
 
-        // The data may have been corrected since the last rehearsal.
+        // The data may have been corrected since the last dry run.
         self.update_offer(|offer| *offer = Offer::default());
         self.offer().await;
         timeout(patience, self.announce()).await.map_err(timed_out)?;
@@ -264,7 +264,7 @@ impl Switcher {
 
         Ok(match due {
             Some(Due::Switch(_)) if waits_for_operator => None,
-            // A node offers a version only after a rehearsal.
+            // A node offers a version only after a dry run.
             Some(Due::Migrate(version) | Due::Switch(version)) if version > self.offer().await => None,
             _ => due,
         })
@@ -300,7 +300,7 @@ impl Switcher {
             }
             Due::Migrate(version) => {
                 if let Err(error) =
-                    self.submit_control(Control::Migrate(Migrate { version, hold: 0 }).into()).await
+                    self.submit_control(Control::Migrate(Migrate { version, pause: 0 }).into()).await
                 {
                     debug!(node = %self.node.raft.id(), %error, "the switch to version {version} will be retried");
                 }

@@ -1,4 +1,4 @@
-//! Rehearses this release's migration, and tells the cluster which version this node offers.
+//! Tries this release's migration, and tells the cluster which version this node offers.
 
 use std::sync::PoisonError;
 
@@ -7,20 +7,20 @@ use tracing::error;
 
 use super::Switcher;
 use crate::{
-    confirm::{Announcement, Control, STOPPING, Standing},
+    confirm::{Announcement, Control, Findings, STOPPING},
     error::Stopped,
     problem::{Problem, ProblemKind},
     task::POLL,
 };
 
-/// What to do about a failed rehearsal.
+/// What to do about a failed dry run.
 pub(super) const CORRECT_IT: &str = "Correct the release, or roll it back. If the data is the cause, correct that, and then restart \
     this node or run `quorate cluster switch-version`";
 
 /// What this node has found out about the switch to its release's version.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Offer {
-    /// The version that it offers, or `None` until it has rehearsed.
+    /// The version that it offers, or `None` before its dry run.
     pub(super) version: Option<u32>,
     /// Why it does not offer its release's, or why its last attempt to switch has failed.
     pub(super) problem: Option<Problem>,
@@ -29,7 +29,7 @@ pub(super) struct Offer {
 }
 
 impl Switcher {
-    /// Returns the version that this node offers. It rehearses the migration first, once.
+    /// Returns the version that this node offers. It tries the migration first, once.
     pub(super) async fn offer(&self) -> u32 {
         loop {
             if let Some(version) = self.current_offer().version {
@@ -40,11 +40,11 @@ impl Switcher {
             }
 
             let release = self.release.version;
-            let envelope = self.envelopes.for_rehearsal();
-            let rehearsal = self
+            let envelope = self.envelopes.for_dry_run();
+            let dry_run = self
                 .replica
-                .read_slowly(move |replica| (replica.rehearse(release, envelope), replica.is_forming()));
-            let Some((result, is_forming)) = rehearsal.await else {
+                .read_slowly(move |replica| (replica.dry_run(release, envelope), replica.is_forming()));
+            let Some((result, is_forming)) = dry_run.await else {
                 sleep(POLL).await;
                 continue;
             };
@@ -92,13 +92,13 @@ impl Switcher {
     }
 
     /// Returns this node's announcement, if the log has another build for it or none.
-    pub(crate) fn due_announcement(&self, standing: &Standing) -> Option<Announcement> {
+    pub(crate) fn due_announcement(&self, findings: &Findings) -> Option<Announcement> {
         // A release must pass its checks first. In a rollback that may take long, and the newer release must not
         // propose more commands that this one cannot decode.
-        let is_rollback = standing.is_rolling_back && self.release.version <= self.version.get();
+        let is_rollback = findings.is_rolling_back && self.release.version <= self.version.get();
         let may_announce = self.node.kind.is_typed() && (self.has_announced.get() || is_rollback);
 
-        let announced = standing.count.verdicts.builds.get(&self.node.raft.id().0);
+        let announced = findings.count.verdicts.builds.get(&self.node.raft.id().0);
         (may_announce && announced != Some(&self.announced_build())).then(|| self.announcement())
     }
 

@@ -53,9 +53,9 @@ impl Switcher {
         }
 
         loop {
-            self.confirmer.until_not_departed().await;
+            self.confirmer.until_not_diverged().await;
 
-            let envelope = self.envelopes.for_rehearsal();
+            let envelope = self.envelopes.for_dry_run();
             let started =
                 self.replica.read_slowly(move |replica| replica.check_release(check, envelope)).await;
             let verdict = match started {

@@ -1,4 +1,4 @@
-//! One attempt to switch: a backup, a hold, a rehearsal on the held state, and the entry that migrates.
+//! One attempt to switch: a backup, a pause, a dry run on the paused state, and the entry that migrates.
 
 use tokio::time::{Instant, timeout};
 use tracing::warn;
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     cluster::backup::Series,
-    confirm::{self, Hold, SetHold, Standing},
+    confirm::{self, Findings, Pause, SetPause},
     env::backup_file::Source,
     error::{Error, Result},
     problem::{Problem, ProblemKind},
@@ -42,7 +42,7 @@ impl Switcher {
         let busy = || {
             Error::Unavailable("the state is disputed or is being replaced, so it was not switched".into())
         };
-        if self.version.get() >= version || self.confirmer.shared.standing().is_in_doubt() {
+        if self.version.get() >= version || self.confirmer.shared.findings().is_in_doubt() {
             return Err(busy());
         }
         let backups = self.back_up_unless_impossible(version).await?;
@@ -50,33 +50,33 @@ impl Switcher {
         // The switch compacts the log, and the uploader has no copy of the entries from before this start.
         self.node.operations.flush_archive().await;
 
-        // Hold the cluster, so that the rehearsal runs on the very state that the switch will change.
+        // Pause the cluster, so that the dry run sees the very state that the switch will change.
         let node = self.node.raft.id().0;
-        self.submit_control(confirm::Control::Hold(SetHold { node, ..SetHold::default() }).into()).await?;
-        let hold = self.confirmer.shared.standing().hold().cloned().ok_or_else(busy)?;
-        let is_own_hold = hold.node == node && !hold.keeps_state;
-        if !is_own_hold {
-            self.confirmer.until_ended(&hold).await;
+        self.submit_control(confirm::Control::Pause(SetPause { node, ..SetPause::default() }).into()).await?;
+        let pause = self.confirmer.shared.findings().pause().cloned().ok_or_else(busy)?;
+        let is_own_pause = pause.node == node && !pause.keeps_state;
+        if !is_own_pause {
+            self.confirmer.until_ended(&pause).await;
             return Err(busy());
         }
 
-        let rehearsed = self.rehearse_held(&hold, version).await;
-        let end = match rehearsed {
-            Ok(()) => Control::Migrate(Migrate { version, hold: hold.index }).into(),
-            Err(_) => confirm::Control::end_hold(hold.index).into(),
+        let tried = self.dry_run_paused(&pause, version).await;
+        let end = match tried {
+            Ok(()) => Control::Migrate(Migrate { version, pause: pause.index }).into(),
+            Err(_) => confirm::Control::end_pause(pause.index).into(),
         };
 
         // Writing it now would pause the cluster for that long.
-        let held = match backups.filter(|_| rehearsed.is_ok()) {
+        let kept = match backups.filter(|_| tried.is_ok()) {
             Some(series) => Some((series, self.node.operations.freeze(Source::Confirmed).await)),
             None => None,
         };
-        self.confirmer.end_hold(&hold, end).await;
+        self.confirmer.end_pause(&pause, end).await;
 
-        if let Some((series, state)) = held.filter(|_| self.version.get() >= version) {
+        if let Some((series, state)) = kept.filter(|_| self.version.get() >= version) {
             self.keep_switched_state(series, version, state).await;
         }
-        rehearsed?;
+        tried?;
         Err(busy())
     }
 
@@ -112,14 +112,14 @@ impl Switcher {
         Err(error)
     }
 
-    /// Checks that the held state is confirmed, and that its migration succeeds.
-    async fn rehearse_held(&self, hold: &Hold, version: u32) -> Result<()> {
-        let is_confirmed = |standing: &Standing| {
-            let has_ended = standing.hold() != Some(hold) || standing.departure.is_some();
+    /// Checks that the paused state is confirmed, and that its migration succeeds.
+    async fn dry_run_paused(&self, pause: &Pause, version: u32) -> Result<()> {
+        let is_confirmed = |findings: &Findings| {
+            let has_ended = findings.pause() != Some(pause) || findings.divergence.is_some();
             if has_ended {
                 return Some(false);
             }
-            (standing.confirmed() >= hold.index).then_some(true)
+            (findings.confirmed() >= pause.index).then_some(true)
         };
         if timeout(self.confirmer.report_patience(), self.confirmer.shared.until(is_confirmed)).await
             != Ok(true)
@@ -129,7 +129,7 @@ impl Switcher {
             ));
         }
 
-        match self.replica.read_slowly(move |replica| replica.rehearse(version, None)).await {
+        match self.replica.read_slowly(move |replica| replica.dry_run(version, None)).await {
             Some(Ok(())) => Ok(()),
             Some(Err(why)) => {
                 // Otherwise the switch would still be due, and each attempt would pause the cluster.

@@ -220,7 +220,7 @@ async fn the_confirmed_hashes_expose_a_changed_release() {
 }
 
 #[tokio::test]
-async fn a_migration_is_rehearsed_and_replayed() {
+async fn a_migration_is_tried_and_replayed() {
     let root = stopped_bank().await;
     let at_end = || history(&root).start_at(Moment::End);
     assert_eq!(at_end().replay(Bank::<FIRST>::default()).unwrap().migrate().unwrap(), None);

@@ -125,7 +125,7 @@ async fn an_index_is_built_and_dropped_in_a_switch() {
     node.propose(vec![(1, user("ada", 1)), (2, user("ada", 2))]).await.unwrap().unwrap();
     node.shutdown().await;
 
-    // The duplicate fails the rehearsal, until a command has removed it.
+    // The duplicate fails the dry run, until a command has removed it.
     let node = open::<Directory<2>>(dir).await.unwrap();
     assert!(
         node.status().await.problem.unwrap().contains("already has a row whose `email` is Some(\"ada\")")

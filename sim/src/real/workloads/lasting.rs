@@ -199,7 +199,7 @@ async fn endure(bank: &Bank, fault: Fault, rng: &mut Rng) {
     if after.membership.voters().len() != founders || has_lost_vote != fault.costs_a_vote() {
         world.run.fail("progress", format!("after {fault:?} in slot {follower}: {:?}", after.membership));
     }
-    world.run.add_named("seats taken by a standby", has_lost_vote.into());
+    world.run.add_named("voters replaced by a standby", has_lost_vote.into());
 
     if matches!(fault, Fault::CutLink) {
         world.harness.network.set_cut(cut, false);

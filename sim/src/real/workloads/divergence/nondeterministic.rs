@@ -276,7 +276,7 @@ async fn operate(workload: &Workload, rng: &mut Rng) {
             let node = running.node.typed::<Careless>();
             let is_ready = node.is_ready().await;
             if !stuck.is_empty() || !is_ready {
-                // A member that is not ready may have departed from the confirmed state.
+                // A member that is not ready may have diverged from the confirmed state.
                 let _choice = Choice::begin(bank, !is_ready);
                 let result = node.keep_state(node.id()).await;
                 world.run.note(|| format!("the state of slot {} is kept: {result:?}", running.slot));

@@ -1,4 +1,4 @@
-//! Chooses one member's state, and ends this node's own holds (decision 67). The leader ends any other.
+//! Chooses one member's state, and ends this node's own pauses (decision 67). The leader ends any other.
 
 use bytes::Bytes;
 use quorate_core::{Index, NodeId};
@@ -7,7 +7,7 @@ use tracing::{error, info, warn};
 
 use super::{Confirmer, View};
 use crate::{
-    confirm::{Control, Hold, Report, STOPPING, SetHold, Standing},
+    confirm::{Control, Findings, Pause, Report, STOPPING, SetPause},
     env::notes::KEEP_STATE,
     error::{Error, Result, Stopped},
     members::MembershipError,
@@ -22,7 +22,7 @@ impl Confirmer {
     /// [`Node::keep_state_for_rollback`](crate::Node::keep_state_for_rollback).
     pub(crate) async fn keep_state(&self, member: NodeId, is_rollback: bool) -> Result<()> {
         self.node.raft.read(|_| ()).await?;
-        let before = self.shared.standing().count.clone();
+        let before = self.shared.findings().count.clone();
         let is_member = before.voters.contains(&member.0) || before.learners.contains(&member.0);
         if !is_member {
             return Err(MembershipError::NotFound.into());
@@ -35,19 +35,19 @@ impl Confirmer {
         }
         let rollback = build.filter(|_| is_rollback);
 
-        // A rollback preserves what clients have seen, which a member that has departed does not have.
-        let may_have_departed = !is_rollback;
-        let hold = SetHold { ends: 0, node: member.0, keeps_state: true, may_have_departed, rollback };
+        // A rollback preserves what clients have seen, which a member that has diverged does not have.
+        let may_have_diverged = !is_rollback;
+        let pause = SetPause { ends: 0, node: member.0, keeps_state: true, may_have_diverged, rollback };
 
         let unknown = |error| Error::Unknown(format!("it is unknown whether the state was chosen: {error}"));
-        self.node.raft.propose(Control::Hold(hold)).await?;
+        self.node.raft.propose(Control::Pause(pause)).await?;
         self.node.raft.read(|_| ()).await.map_err(unknown)?;
 
-        // The hold may have begun at any index after this one.
+        // The pause may have begun at any index after this one.
         let began = before.latest();
         let outcome = self
             .shared
-            .until(|standing| (!standing.is_choosing()).then_some(standing.count.obsolete > began));
+            .until(|findings| (!findings.is_choosing()).then_some(findings.count.obsolete > began));
         let is_chosen = tokio::select! {
             biased;
             is_chosen = outcome => is_chosen,
@@ -80,7 +80,7 @@ impl Confirmer {
         let node = self.node.raft.id();
         loop {
             // A sole voter must write its snapshot before anything confirms its state.
-            let has_peers = self.shared.standing().count.voters != [node.0];
+            let has_peers = self.shared.findings().count.voters != [node.0];
             if has_peers && let Some(index) = self.outvoted_at().await {
                 error!(%node, "this node's state is not kept, because a majority serves another. To replace that, stop them first");
                 self.disk.write_note(KEEP_STATE, &[]);
@@ -98,58 +98,58 @@ impl Confirmer {
 
     /// Opens a comparison, and returns its index if a majority of the voters confirms another state than this node's.
     async fn outvoted_at(&self) -> Option<Index> {
-        let before = self.shared.standing().count.latest();
+        let before = self.shared.findings().count.latest();
         while self.node.raft.propose(Control::Compare(())).await.is_err() {
             sleep(POLL).await;
         }
 
         let confirmed =
-            self.shared.until(|standing| (standing.confirmed() > before).then(|| standing.clone()));
-        let Standing { count, matched, .. } = timeout(self.report_patience(), confirmed).await.ok()?;
+            self.shared.until(|findings| (findings.confirmed() > before).then(|| findings.clone()));
+        let Findings { count, matched, .. } = timeout(self.report_patience(), confirmed).await.ok()?;
         let has_majority = count.confirmed.members.len() * 2 > count.voters.len();
         (has_majority && matched != count.confirmed.index).then_some(Index(count.confirmed.index))
     }
 
-    /// Ends each of this node's holds. Never returns.
-    pub(crate) async fn tend_holds(&self) {
+    /// Ends each of this node's pauses. Never returns.
+    pub(crate) async fn end_own_pauses(&self) {
         let node = self.node.raft.id().0;
         loop {
-            let hold = self.shared.until(|it| it.hold().filter(|hold| hold.node == node).cloned()).await;
+            let pause = self.shared.until(|it| it.pause().filter(|pause| pause.node == node).cloned()).await;
             let tend = async {
-                self.finish_own(&hold).await;
-                self.end_hold(&hold, Control::end_hold(hold.index).into()).await;
+                self.finish_own(&pause).await;
+                self.end_pause(&pause, Control::end_pause(pause.index).into()).await;
             };
 
             tokio::select! {
                 biased;
-                () = self.until_ended(&hold) => {}
+                () = self.until_ended(&pause) => {}
                 () = tend => {}
             }
         }
     }
 
-    /// Returns once nothing on this node is going to end its hold.
-    async fn finish_own(&self, hold: &Hold) {
-        if !hold.keeps_state {
-            // Wait for a running switch. If there is none, the hold is that of an earlier run, or of an attempt that has
+    /// Returns once nothing on this node is going to end its pause.
+    async fn finish_own(&self, pause: &Pause) {
+        if !pause.keeps_state {
+            // Wait for a running switch. If there is none, the pause is that of an earlier run, or of an attempt that has
             // timed out.
             drop(self.switching.lock().await);
             return;
         }
 
         // The member may have been rolled back since the report for which it was chosen.
-        if !hold.may_have_departed && self.shared.standing().departure.is_some() {
+        if !pause.may_have_diverged && self.shared.findings().divergence.is_some() {
             return;
         }
 
         // A confirmation would let the undecided step stand, although this state lacks its effect.
-        if !self.shared.standing().is_decided() {
+        if !self.shared.findings().is_decided() {
             return;
         }
 
         // The others fetch this snapshot, so it must exist before they give up their states.
         let node = self.node.raft.id();
-        self.shared.set_chosen_at(hold.index);
+        self.shared.set_chosen_at(pause.index);
         if let Err(error) = self.node.raft.snapshot().await {
             warn!(%node, %error, "this node's state cannot be kept");
             return;
@@ -157,24 +157,24 @@ impl Confirmer {
 
         info!(%node, "this node's state replaces any other");
         for _ in 0..REPORT_ATTEMPTS {
-            let Some(hash) = self.shared.standing().hash_at(hold.index) else { return };
-            let report = Report { node: node.0, comparison: hold.index, hash, ..Report::default() };
+            let Some(hash) = self.shared.findings().hash_at(pause.index) else { return };
+            let report = Report { node: node.0, comparison: pause.index, hash, ..Report::default() };
             let _repeated = self.node.raft.propose(Control::Report(report)).await;
             sleep(self.node.tick).await;
         }
     }
 
-    /// Proposes `end` until the hold has ended.
-    pub(crate) async fn end_hold(&self, hold: &Hold, end: Bytes) {
+    /// Proposes `end` until the pause has ended.
+    pub(crate) async fn end_pause(&self, pause: &Pause, end: Bytes) {
         loop {
             let _repeated = self.node.raft.propose(end.clone()).await;
-            if timeout(self.node.tick, self.until_ended(hold)).await.is_ok() {
+            if timeout(self.node.tick, self.until_ended(pause)).await.is_ok() {
                 return;
             }
         }
     }
 
-    pub(crate) async fn until_ended(&self, hold: &Hold) {
-        self.shared.until(|standing| (standing.hold() != Some(hold)).then_some(())).await;
+    pub(crate) async fn until_ended(&self, pause: &Pause) {
+        self.shared.until(|findings| (findings.pause() != Some(pause)).then_some(())).await;
     }
 }

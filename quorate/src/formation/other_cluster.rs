@@ -11,8 +11,8 @@ use quorate_transport_quic::ClusterId;
 use super::{
     Waiting,
     address::Address,
+    local_node::{LocalNode, Stage},
     moved, pending,
-    presence::{Presence, Stage},
     protocol::{Answer, QUICK, Status, statuses},
     state::{State, Superseded},
 };
@@ -22,19 +22,19 @@ use crate::{
     problem::{Problem, ProblemKind},
 };
 
-/// How long a restart waits for its peers' answers. A dead peer must not delay it much, and the patrol asks again.
+/// How long a restart waits for its peers' answers. A dead peer must not delay it much, and the watchdog asks again.
 const BRIEFLY: Duration = Duration::from_millis(300);
 
 /// Looks for other clusters before a start returns, so that no client can write meanwhile. Returns `None` once the node
 /// may serve, or its new state once another cluster has admitted it.
-pub(super) async fn settle(presence: &Presence, client: &Client) -> Result<Option<State>> {
+pub(super) async fn settle(local: &LocalNode, client: &Client) -> Result<Option<State>> {
     // If Raft has stopped, the start finishes, and the member then reports why.
     let Ok(status) = client.node.status().await else { return Ok(None) };
     let is_alone = status.raft.membership.members() == [client.node.id()];
 
     // A restore or a recovery leaves one member, which needs no peer to read its state.
     if is_alone {
-        let mut waiting = Waiting::begin(&presence.settings);
+        let mut waiting = Waiting::begin(&local.settings);
         let list = loop {
             match client.read(|registry| registry.member_list().clone()).await {
                 Ok(list) => break list,
@@ -43,56 +43,56 @@ pub(super) async fn settle(presence: &Presence, client: &Client) -> Result<Optio
             }
         };
 
-        if pending::is_pending(&presence.state(), &list) {
-            let planned = pending::run(presence, client, &list).await?;
-            presence.lock().stage = if planned.is_some() { Stage::Starting } else { Stage::Begun };
+        if pending::is_pending(&local.state(), &list) {
+            let planned = pending::run(local, client, &list).await?;
+            local.lock().stage = if planned.is_some() { Stage::Starting } else { Stage::Begun };
             return Ok(planned);
         }
-        presence.follow(&list).await?;
+        local.follow(&list).await?;
     }
-    presence.lock().stage = Stage::Begun;
+    local.lock().stage = Stage::Begun;
 
-    let contacts = presence.contacts();
+    let contacts = local.contacts();
     let answers = if is_alone {
-        presence.probe_within(contacts.iter().chain(&presence.awaited()).cloned(), QUICK).await
-    } else if presence.has_run_before {
-        presence.probe_within(contacts.iter().cloned(), BRIEFLY).await
+        local.probe_within(contacts.iter().chain(&local.awaited()).cloned(), QUICK).await
+    } else if local.has_run_before {
+        local.probe_within(contacts.iter().cloned(), BRIEFLY).await
     } else {
         Vec::new()
     };
 
-    let state = presence.state();
-    if let Some(copy) = moved::found_original(&state, &answers).filter(|_| presence.lock().has_moved) {
+    let state = local.state();
+    if let Some(copy) = moved::found_original(&state, &answers).filter(|_| local.lock().has_moved) {
         return Err(copy.into());
     }
-    if let Some(superseded) = find_later_timeline(presence, client, &answers).await {
-        presence.commit(|state| state.superseded = Some(superseded.clone())).await?;
+    if let Some(superseded) = find_later_timeline(local, client, &answers).await {
+        local.commit(|state| state.superseded = Some(superseded.clone())).await?;
         return Err(superseded.reason().into());
     }
 
     let is_meant = |(peer, answer): &&Answer| match answer {
-        Ok(status) => is_foreign(presence, status) && (contacts.contains(peer) || claims(presence, status)),
+        Ok(status) => is_foreign(local, status) && (contacts.contains(peer) || claims(local, status)),
         // Otherwise a supervisor would restart the node until that peer happens to be down.
         Err(_) => state.awaited.contains(&peer.to_string()),
     };
     let meant = answers.iter().find(is_meant).filter(|_| is_alone && state.timeline.is_none());
     match meant {
         Some((peer, _)) => {
-            presence.await_peers([peer]).await?;
+            local.await_peers([peer]).await?;
             Err(Stopped::OtherCluster { peer: peer.to_string() }.into())
         }
-        None => presence.commit(|state| state.awaited.clear()).await.map(|()| None),
+        None => local.commit(|state| state.awaited.clear()).await.map(|()| None),
     }
 }
 
 /// Returns the peer that has a later timeline, if this node must stop for one.
 pub(super) async fn find_later_timeline(
-    presence: &Presence,
+    local: &LocalNode,
     client: &Client,
     answers: &[Answer],
 ) -> Option<Superseded> {
-    let state = presence.state();
-    let (peer, timeline) = later_timeline(&state, &presence.contacts(), answers)?;
+    let state = local.state();
+    let (peer, timeline) = later_timeline(&state, &local.contacts(), answers)?;
 
     // If that timeline continues another cluster's log, it has nothing of this one.
     let kept = if timeline.parent == state.cluster { timeline.forked_at } else { state.timeline().forked_at };
@@ -120,39 +120,39 @@ fn later_timeline<'a>(
 }
 
 /// Returns a peer whose cluster has a leader and a member at this node's address, if this node has formed one alone.
-pub(super) fn find_claim<'a>(presence: &Presence, answers: &'a [Answer]) -> Option<&'a Address> {
-    let state = presence.state();
+pub(super) fn find_claim<'a>(local: &LocalNode, answers: &'a [Answer]) -> Option<&'a Address> {
+    let state = local.state();
     let has_formed_alone = state.timeline.is_none() && state.others().next().is_none();
     let is_claim =
-        |status: &Status| status.has_leader && status.cluster != state.cluster && claims(presence, status);
+        |status: &Status| status.has_leader && status.cluster != state.cluster && claims(local, status);
     statuses(answers).find(|(_, status)| has_formed_alone && is_claim(status)).map(|(peer, _)| peer)
 }
 
 /// Returns the problem if a peer that this node lists, or has as a member, is in another cluster.
-pub(super) fn foreign_peers(presence: &Presence, answers: &[Answer]) -> Option<Problem> {
-    let contacts = presence.contacts();
+pub(super) fn foreign_peers(local: &LocalNode, answers: &[Answer]) -> Option<Problem> {
+    let contacts = local.contacts();
     let foreign: Vec<String> = statuses(answers)
-        .filter(|(peer, status)| contacts.contains(peer) && is_foreign(presence, status))
+        .filter(|(peer, status)| contacts.contains(peer) && is_foreign(local, status))
         .map(|(peer, status)| format!("{peer} belongs to cluster {}", ClusterId(status.cluster)))
         .collect();
 
-    let own = ClusterId(presence.state().cluster);
+    let own = ClusterId(local.state().cluster);
     let what = format!("this node belongs to cluster {own}, but its peer {}", foreign.join(" and "));
     let advice = "If that peer should be a member, start it with an empty directory. Otherwise take it off the peer list";
     (!foreign.is_empty()).then(|| Problem::new(ProblemKind::Timeline, what, advice))
 }
 
 /// Returns whether a peer is a member of another cluster that has begun.
-fn is_foreign(presence: &Presence, status: &Status) -> bool {
-    let state = presence.state();
+fn is_foreign(local: &LocalNode, status: &Status) -> bool {
+    let state = local.state();
 
     // Copies of a single node are separate clusters, although they have one cluster id.
     let is_twin = state.others().next().is_none() && status.id == state.id && !status.holder.is_empty();
     status.timeline.is_some() && (status.cluster != state.cluster || is_twin)
 }
 
-fn claims(presence: &Presence, status: &Status) -> bool {
-    presence.settings.advertise.as_ref().is_some_and(|own| status.has_member_at(own))
+fn claims(local: &LocalNode, status: &Status) -> bool {
+    local.settings.advertise.as_ref().is_some_and(|own| status.has_member_at(own))
 }
 
 #[cfg(test)]

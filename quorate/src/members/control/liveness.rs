@@ -1,4 +1,4 @@
-//! [`Attendance`]: for how long each member has answered this leader, or has not.
+//! [`Liveness`]: for how long each member has answered this leader, or has not.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,12 +8,12 @@ use tokio::time::Instant;
 
 use super::{
     policy::is_in_sync,
-    seats::{Contact, Member, Seat},
+    standbys::{Contact, Member, Suffrage},
 };
 use crate::members::MemberList;
 
 #[derive(Default)]
-pub(super) struct Attendance {
+pub(super) struct Liveness {
     /// The term and the time of the last sample.
     sampled: Option<(Term, Instant)>,
     members: BTreeMap<NodeId, Record>,
@@ -36,7 +36,7 @@ struct Record {
     since: Instant,
 }
 
-impl Attendance {
+impl Liveness {
     /// Takes a sample. The leader must do so at least once per `interval`.
     pub(super) fn sample(&mut self, leader: &NodeStatus, interval: Duration) {
         let now = Instant::now();
@@ -60,19 +60,19 @@ impl Attendance {
     pub(super) fn members(&self, leader: &NodeStatus, list: &MemberList, unproven: &[u64]) -> Vec<Member> {
         let describe = |(&id, record): (&NodeId, &Record)| {
             let is_marked = list.standbys.contains(&id.0);
-            let seat = if leader.raft.membership.is_voter(id) {
-                Seat::Voter
+            let suffrage = if leader.raft.membership.is_voter(id) {
+                Suffrage::Voter
             } else if list.joining.contains(&id.0) {
-                Seat::Joining
+                Suffrage::Joining
             } else if is_marked {
-                Seat::Standby
+                Suffrage::Standby
             } else {
                 return None;
             };
 
             Some(Member {
                 id,
-                seat,
+                suffrage,
                 is_marked,
                 is_absent: list.absent.contains(&id.0),
                 contact: record.contact,

@@ -8,18 +8,18 @@ use crate::members::Kind;
 
 // These times are in election timeouts.
 
-/// A voter that has been silent this long gives its seat to a member that is ready for one, or gives it up.
+/// A voter that has been silent this long gives its vote to a member that is ready for one, or gives it up.
 const SWAP_AFTER: u32 = 5;
 
 /// A member that has been silent this long counts as absent.
 const ABSENT_AFTER: u32 = 30;
 
-/// A standby gets a seat once it has answered for this long, which bounds the changes that a flapping node causes.
+/// A standby gets a vote once it has answered for this long, which bounds the changes that a flapping node causes.
 const STEADY_AFTER: u32 = 10;
 
 /// The settings of the rule.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Seats {
+pub(crate) struct StandbyRule {
     /// No member is promoted beyond this number of voters.
     pub(crate) voters: usize,
     /// A standby that has been silent this long is removed.
@@ -31,7 +31,7 @@ pub(crate) struct Seats {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Member {
     pub(super) id: NodeId,
-    pub(super) seat: Seat,
+    pub(super) suffrage: Suffrage,
     /// Whether the list marks it as a standby.
     pub(super) is_marked: bool,
     /// Whether the list marks it as absent.
@@ -45,7 +45,7 @@ pub(super) struct Member {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Seat {
+pub(super) enum Suffrage {
     Voter,
     /// A new member that waits for its promotion.
     Joining,
@@ -101,7 +101,7 @@ impl Member {
     }
 }
 
-impl Seats {
+impl StandbyRule {
     /// Returns the next step, if one is due.
     pub(super) fn decide(&self, others: &[Member]) -> Option<Step> {
         // A member that is heard from again is no longer absent.
@@ -110,7 +110,7 @@ impl Seats {
             return Some(Step::Request(Kind::StandBy, returned.id));
         }
 
-        let voters = || others.iter().filter(|member| member.seat == Seat::Voter);
+        let voters = || others.iter().filter(|member| member.suffrage == Suffrage::Voter);
         // The leader is a voter too.
         let voter_count = voters().count() + 1;
         let silent =
@@ -119,13 +119,16 @@ impl Seats {
 
         // With a vote, a full disk would make the cluster refuse growth. A new member need not wait for room to serve.
         let ready = || others.iter().filter(|member| self.is_ready(member));
-        if let Some(full) = ready().find(|member| member.has_full_disk && member.seat == Seat::Joining) {
+        if let Some(full) =
+            ready().find(|member| member.has_full_disk && member.suffrage == Suffrage::Joining)
+        {
             return Some(Step::Request(Kind::StandBy, full.id));
         }
 
         // A new member goes before a standby.
-        let ready =
-            ready().filter(|member| !member.has_full_disk).min_by_key(|member| member.seat != Seat::Joining);
+        let ready = ready()
+            .filter(|member| !member.has_full_disk)
+            .min_by_key(|member| member.suffrage != Suffrage::Joining);
         if let Some(ready) = ready {
             let promotion = ChangeOp::Promote(ready.id);
 
@@ -140,7 +143,7 @@ impl Seats {
             if voter_count < self.voters {
                 return Some(Step::Change(vec![promotion]));
             }
-            if ready.seat == Seat::Joining {
+            if ready.suffrage == Suffrage::Joining {
                 return Some(Step::Request(Kind::StandBy, ready.id));
             }
         }
@@ -157,12 +160,12 @@ impl Seats {
         others.iter().find_map(|member| self.decide_absence(member))
     }
 
-    /// Returns whether `member` can take a voter's seat now.
+    /// Returns whether `member` can replace a voter now.
     fn is_ready(&self, member: &Member) -> bool {
-        let is_eligible = match member.seat {
-            Seat::Voter => false,
-            Seat::Joining => true,
-            Seat::Standby => member.lasted >= self.timeouts(STEADY_AFTER),
+        let is_eligible = match member.suffrage {
+            Suffrage::Voter => false,
+            Suffrage::Joining => true,
+            Suffrage::Standby => member.lasted >= self.timeouts(STEADY_AFTER),
         };
         is_eligible && member.contact == Contact::Answering && member.is_in_sync
     }
@@ -170,7 +173,7 @@ impl Seats {
     /// Returns the step that marks a long silent learner as absent, or that removes it later, if either is due.
     fn decide_absence(&self, member: &Member) -> Option<Step> {
         // A stuck member does not count: a process that still runs may only be receiving a snapshot.
-        let is_silent_learner = member.seat != Seat::Voter && member.contact == Contact::Silent;
+        let is_silent_learner = member.suffrage != Suffrage::Voter && member.contact == Contact::Silent;
         if !is_silent_learner || member.lasted < self.timeouts(ABSENT_AFTER) {
             return None;
         }
@@ -201,11 +204,11 @@ fn demote(voter: &Member, promotion: Option<ChangeOp>) -> Step {
 mod tests {
     use super::{
         ChangeOp::{Demote, Promote},
-        Seat::{Joining, Standby, Voter},
+        Suffrage::{Joining, Standby, Voter},
         *,
     };
 
-    const SEATS: Seats = Seats {
+    const RULE: StandbyRule = StandbyRule {
         voters: 3,
         forget_after: Some(Duration::from_secs(1000)),
         election_timeout: Duration::from_secs(1),
@@ -213,12 +216,12 @@ mod tests {
 
     /// The member has answered for `seconds`, or has been silent if they are negative. After 100 s of silence, it has all
     /// marks.
-    fn member(id: u64, seat: Seat, seconds: i64) -> Member {
+    fn member(id: u64, suffrage: Suffrage, seconds: i64) -> Member {
         Member {
             id: NodeId(id),
-            seat,
-            is_marked: seat == Standby || seconds <= -100,
-            is_absent: seat == Standby && seconds <= -100,
+            suffrage,
+            is_marked: suffrage == Standby || seconds <= -100,
+            is_absent: suffrage == Standby && seconds <= -100,
             contact: if seconds < 0 { Contact::Silent } else { Contact::Answering },
             lasted: Duration::from_secs(seconds.unsigned_abs()),
             is_in_sync: true,
@@ -227,16 +230,16 @@ mod tests {
     }
 
     /// The ids start at 2.
-    fn decide(voters: usize, others: &[(Seat, i64)]) -> Option<Step> {
+    fn decide(voters: usize, others: &[(Suffrage, i64)]) -> Option<Step> {
         let others: Vec<_> =
-            (2..).zip(others).map(|(id, (seat, seconds))| member(id, *seat, *seconds)).collect();
-        Seats { voters, ..SEATS }.decide(&others)
+            (2..).zip(others).map(|(id, (suffrage, seconds))| member(id, *suffrage, *seconds)).collect();
+        StandbyRule { voters, ..RULE }.decide(&others)
     }
 
     const ANY: usize = usize::MAX;
 
     #[test]
-    fn a_new_member_takes_the_seat_of_a_silent_voter() {
+    fn a_new_member_replaces_a_silent_voter() {
         let with_third = |seconds| decide(ANY, &[(Voter, 1), (Voter, seconds), (Joining, 0)]);
         assert_eq!(with_third(1), Some(Step::Change(vec![Promote(NodeId(4))])));
         assert_eq!(with_third(-2), None);
@@ -246,9 +249,9 @@ mod tests {
 
     #[test]
     fn a_member_with_a_full_disk_stands_by() {
-        let beside_dead_voter = |seat| {
-            let full = Member { has_full_disk: true, ..member(4, seat, 100) };
-            SEATS.decide(&[member(2, Voter, 1), member(3, Voter, -100), full])
+        let beside_dead_voter = |suffrage| {
+            let full = Member { has_full_disk: true, ..member(4, suffrage, 100) };
+            RULE.decide(&[member(2, Voter, 1), member(3, Voter, -100), full])
         };
         assert_eq!(beside_dead_voter(Joining), Some(Step::Request(Kind::StandBy, NodeId(4))));
         assert_eq!(beside_dead_voter(Standby), None);
@@ -286,10 +289,11 @@ mod tests {
     }
 
     #[test]
-    fn a_stuck_member_loses_its_seat_and_is_never_removed() {
-        let stuck = |seat| Member { contact: Contact::Stuck, is_absent: false, ..member(3, seat, -2000) };
-        let decide = |third| SEATS.decide(&[member(2, Voter, 1), third, member(4, Standby, 10)]);
+    fn a_stuck_member_loses_its_vote_and_is_never_removed() {
+        let stuck =
+            |suffrage| Member { contact: Contact::Stuck, is_absent: false, ..member(3, suffrage, -2000) };
+        let decide = |third| RULE.decide(&[member(2, Voter, 1), third, member(4, Standby, 10)]);
         assert_eq!(decide(stuck(Voter)), Some(Step::Change(vec![Demote(NodeId(3)), Promote(NodeId(4))])));
-        assert_eq!(SEATS.decide(&[member(2, Voter, 1), stuck(Standby)]), None);
+        assert_eq!(RULE.decide(&[member(2, Voter, 1), stuck(Standby)]), None);
     }
 }

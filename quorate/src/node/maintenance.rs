@@ -6,12 +6,12 @@ use tokio::time::sleep;
 
 use super::shared::NodeShared;
 
-/// The pause between two steps of the upkeep, which bounds its rate.
+/// The pause between two steps of the maintenance, which bounds its rate.
 const PAUSE: Duration = Duration::from_secs(1);
 
 impl NodeShared {
-    /// Returns at once for a state that needs no upkeep.
-    pub(super) async fn keep_up_tables(&self) {
+    /// Returns at once for a state that needs no maintenance.
+    pub(super) async fn maintain_tables(&self) {
         while self.context.kind.is_on_disk() {
             sleep(PAUSE).await;
             if self.monitor.confirm.is_withdrawn() {
@@ -19,7 +19,7 @@ impl NodeShared {
             }
 
             let is_space_low = self.context.operations.space.is_full();
-            match self.replica.read_regardless(move |replica| replica.upkeep(is_space_low)).await {
+            match self.replica.read_regardless(move |replica| replica.maintenance(is_space_low)).await {
                 Some(Some(step)) => step.await,
                 Some(None) => return,
                 None => {}

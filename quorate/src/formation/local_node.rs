@@ -28,7 +28,7 @@ use crate::{
 };
 use tokio::task::JoinSet;
 
-/// How long a [caller](Presence::callers) is remembered. It calls again every second.
+/// How long a [caller](LocalNode::callers) is remembered. It calls again every second.
 pub(super) const CALLER_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The part of a running member that admits other nodes, and answers questions about Raft's state.
@@ -72,7 +72,7 @@ pub(super) enum Stage {
 }
 
 /// What a node's start, its background tasks and its answers to peers share. It exists before Raft starts.
-pub(super) struct Presence {
+pub(super) struct LocalNode {
     pub(super) settings: Settings,
     pub(super) environment: Environment,
     /// Whether the directory had a node file before this start.
@@ -98,7 +98,7 @@ pub(super) struct Inner {
     pub(super) stage: Stage,
     /// Why this empty node takes no part in a new cluster, although its settings allow that.
     pub(super) obstacle: Option<String>,
-    /// When each [caller](Presence::callers) last called.
+    /// When each [caller](LocalNode::callers) last called.
     pub(super) callers: BTreeMap<Address, Instant>,
     /// The last time that was confirmed.
     pub(super) reading: Option<Reading>,
@@ -110,11 +110,11 @@ impl Inner {
     }
 }
 
-/// The value of [`Inner::confirmations`] at the start of a round of probes. See [`Presence::act`].
+/// The value of [`Inner::confirmations`] at the start of a round of probes. See [`LocalNode::act`].
 #[derive(Clone, Copy)]
 pub(super) struct Round(u64);
 
-impl Presence {
+impl LocalNode {
     /// Reads the node file and starts answering peers.
     pub(super) async fn load(settings: Settings, environment: Environment) -> Result<Arc<Self>> {
         let disk = &environment.disk;
@@ -159,7 +159,7 @@ impl Presence {
             tasks.spawn(credentials::follow(trust, Arc::downgrade(network), settings.health.clone()));
         }
 
-        let presence = Arc::new(Self {
+        let local = Arc::new(Self {
             _tasks: tasks,
             settings,
             environment,
@@ -169,20 +169,20 @@ impl Presence {
             writing: tokio::sync::Mutex::default(),
         });
 
-        presence.serve_peers();
-        Ok(presence)
+        local.serve_peers();
+        Ok(local)
     }
 
     fn serve_peers(self: &Arc<Self>) {
         let Some(network) = &self.environment.network else { return };
 
         // `self` owns the network, so a strong reference in the network's handler would be a cycle.
-        let presence = Arc::downgrade(self);
+        let local = Arc::downgrade(self);
         network.serve(Arc::new(move |request| {
-            let presence = presence.upgrade();
+            let local = local.upgrade();
             Box::pin(async move {
-                let response = match presence {
-                    Some(presence) => respond(&presence, request).await,
+                let response = match local {
+                    Some(local) => respond(&local, request).await,
                     None => Err("it is shutting down".into()),
                 };
                 ResponseFrame::from(response).encode_to_vec().into()
@@ -207,7 +207,7 @@ impl Presence {
         Ok(())
     }
 
-    /// Like [`Presence::update`], for a change without which the node cannot start.
+    /// Like [`LocalNode::update`], for a change without which the node cannot start.
     pub(super) async fn commit(&self, change: impl FnOnce(&mut State)) -> Result<()> {
         let dir = self.environment.disk.describe();
         self.update(change)
@@ -271,7 +271,7 @@ impl Presence {
         is_valid.then(|| reading.at(now))
     }
 
-    /// Like [`Presence::confirmed_time`], unless the time rests on this node's clock alone.
+    /// Like [`LocalNode::confirmed_time`], unless the time rests on this node's clock alone.
     pub(super) fn witnessed_time(&self, since: Option<Instant>) -> Option<Estimate> {
         let has_witness = self.lock().reading?.has_witness;
         self.confirmed_time(since).filter(|_| has_witness)

@@ -10,8 +10,8 @@ use tracing::warn;
 use super::{
     LOST_QUORUM, Reminder,
     address::Address,
-    meeting, moved,
-    presence::Presence,
+    local_node::LocalNode,
+    moved, other_cluster,
     protocol::{Answer, statuses},
     state::State,
 };
@@ -35,23 +35,23 @@ const REMINDER: Duration = Duration::from_secs(600);
 
 /// Runs until the node must stop, and records the reason in the node file.
 pub(super) async fn run(
-    presence: &Presence,
+    local: &LocalNode,
     client: &Client,
     transport: Option<&dyn PeerControl>,
     controllers: &Controllers,
 ) -> Stopped {
     let Some(transport) = transport else { return std::future::pending().await };
-    if presence.settings.advertise.is_none() {
+    if local.settings.advertise.is_none() {
         return std::future::pending().await;
     }
 
-    let cluster = presence.state().cluster;
+    let cluster = local.state().cluster;
     let mut warnings = Warnings::new();
     loop {
         let next_round = Instant::now() + INTERVAL;
         let latest_view = controllers.views.borrow().clone();
         if let Some(view) = &latest_view
-            && let Err(error) = presence.follow(&view.list).await
+            && let Err(error) = local.follow(&view.list).await
         {
             warn!("{error}");
         }
@@ -59,7 +59,7 @@ pub(super) async fn run(
             .filter(|view| view.current && view.list.cluster == cluster && client.leader().is_some());
 
         // With a current view, the member list has the addresses, and connected members need no probe.
-        let mut targets = presence.contacts();
+        let mut targets = local.contacts();
         if let Some(view) = &view {
             set_hints(controllers, BTreeMap::new());
 
@@ -68,21 +68,21 @@ pub(super) async fn run(
             let connected: Vec<&Record> = view.list.members.iter().filter(is_connected).collect();
             targets.retain(|peer| !connected.iter().any(|member| peer.belongs_to(member)));
         }
-        let mut answers = presence.probe(targets.into_iter().chain(presence.callers())).await;
+        let mut answers = local.probe(targets.into_iter().chain(local.callers())).await;
 
         // Stop if this directory is a copy of a running node, or has been replaced (decisions 42 and 66).
-        let state = presence.state();
-        let has_moved = presence.lock().has_moved;
+        let state = local.state();
+        let has_moved = local.lock().has_moved;
         if has_moved && let Some(copy) = moved::found_original(&state, &answers) {
-            record_stop(presence, |state| state.is_copy = true).await;
+            record_stop(local, |state| state.is_copy = true).await;
             return copy;
         }
-        if let Some(superseded) = meeting::find_later_timeline(presence, client, &answers).await {
-            record_stop(presence, |state| state.superseded = Some(superseded.clone())).await;
+        if let Some(superseded) = other_cluster::find_later_timeline(local, client, &answers).await {
+            record_stop(local, |state| state.superseded = Some(superseded.clone())).await;
             return superseded.reason();
         }
-        if let Some(peer) = meeting::find_claim(presence, &answers) {
-            if let Err(error) = presence.await_peers([peer]).await {
+        if let Some(peer) = other_cluster::find_claim(local, &answers) {
+            if let Err(error) = local.await_peers([peer]).await {
                 warn!("{error}");
             }
             return Stopped::OtherCluster { peer: peer.to_string() };
@@ -93,11 +93,11 @@ pub(super) async fn run(
         if client.leader().is_some() {
             warnings.had_leader = Instant::now();
         }
-        warnings.log(presence, view.as_deref());
-        warnings.report_foreign_peers(&controllers.problems, meeting::foreign_peers(presence, &answers));
+        warnings.log(local, view.as_deref());
+        warnings.report_foreign_peers(&controllers.problems, other_cluster::foreign_peers(local, &answers));
 
         // From here on, `answers` holds only those from this node's cluster.
-        if let Some(reason) = stop_if_removed(presence, &mut answers).await {
+        if let Some(reason) = stop_if_removed(local, &mut answers).await {
             return reason;
         }
 
@@ -117,10 +117,10 @@ pub(super) async fn run(
 
 /// Drops the answers that are not from this node's cluster. If the rest show that this node is no longer a member,
 /// returns why it must stop. If another node has replaced it, also marks its store as lost.
-pub(super) async fn stop_if_removed(presence: &Presence, answers: &mut Vec<Answer>) -> Option<Stopped> {
-    let own_address = presence.settings.advertise.as_ref()?;
-    let state = presence.state();
-    let has_moved = presence.lock().has_moved;
+pub(super) async fn stop_if_removed(local: &LocalNode, answers: &mut Vec<Answer>) -> Option<Stopped> {
+    let own_address = local.settings.advertise.as_ref()?;
+    let state = local.state();
+    let has_moved = local.lock().has_moved;
 
     answers.retain(|(_, answer)| {
         let Ok(status) = answer else { return false };
@@ -135,13 +135,13 @@ pub(super) async fn stop_if_removed(presence: &Presence, answers: &mut Vec<Answe
     });
 
     let reason = removal(NodeId(state.id), own_address, answers)?;
-    record_stop(presence, |state| state.lost |= reason.is_lost_state()).await;
+    record_stop(local, |state| state.lost |= reason.is_lost_state()).await;
     Some(reason)
 }
 
 /// Writes the cause of a stop to the node file. The node stops even if that fails.
-async fn record_stop(presence: &Presence, change: impl FnOnce(&mut State)) {
-    if let Err(error) = presence.update(change).await {
+async fn record_stop(local: &LocalNode, change: impl FnOnce(&mut State)) {
+    if let Err(error) = local.update(change).await {
         warn!(%error, "cannot write the node file");
     }
 }
@@ -221,18 +221,18 @@ impl Warnings {
     }
 
     /// `view` is `None` while the node has no leader.
-    fn log(&mut self, presence: &Presence, view: Option<&View>) {
-        let state = presence.state();
+    fn log(&mut self, local: &LocalNode, view: Option<&View>) {
+        let state = local.state();
         match view {
-            Some(view) => self.log_unlisted_members(presence, &state, view),
-            None => self.log_missing_quorum(presence),
+            Some(view) => self.log_unlisted_members(local, &state, view),
+            None => self.log_missing_quorum(local),
         }
     }
 
-    fn log_unlisted_members(&mut self, presence: &Presence, state: &State, view: &View) {
+    fn log_unlisted_members(&mut self, local: &LocalNode, state: &State, view: &View) {
         // A standby need not be listed, because it may be a machine that was replaced.
         let others = state.others().filter(|member| !view.list.standbys.contains(&member.id));
-        let missing = missing_from(&presence.settings.peers, others);
+        let missing = missing_from(&local.settings.peers, others);
 
         // The reminder also sees an empty text, so that an omission that returns is logged at once.
         let is_due = self.unlisted.is_due(&missing);
@@ -240,7 +240,7 @@ impl Warnings {
             return;
         }
 
-        let has_moved = presence.lock().has_moved;
+        let has_moved = local.lock().has_moved;
         let may_be_copy = has_moved || !state.avoided.is_empty();
         let unless =
             if may_be_copy { ". If this cluster is a copy, remove those members instead" } else { "" };
@@ -250,13 +250,13 @@ impl Warnings {
         );
     }
 
-    fn log_missing_quorum(&mut self, presence: &Presence) {
+    fn log_missing_quorum(&mut self, local: &LocalNode) {
         if self.had_leader.elapsed() < LEADERLESS {
             return;
         }
 
         if self.leaderless.is_due("") {
-            let has_moved = presence.lock().has_moved;
+            let has_moved = local.lock().has_moved;
             let moved = if has_moved {
                 " Its address has changed, so it contacts only the peers that it lists."
             } else {

@@ -1,4 +1,4 @@
-//! [`Tape`]: the entries of a replay, read somewhat ahead.
+//! [`ReadAhead`]: the entries of a replay, read somewhat ahead.
 //!
 //! Whether a step has failed is decided in a later entry. So an entry is only handed out once a later confirmation has been
 //! seen, which lets all steps before it stand that have no verdict. If an archive ends first, what has failed on its uploader
@@ -18,7 +18,7 @@ use crate::{
 /// Bounds the memory for a log that has no confirmations.
 const MAX_AHEAD_BYTES: usize = 64 << 20;
 
-pub(super) struct Tape {
+pub(super) struct ReadAhead {
     /// `None` once it has ended.
     log: Option<Log>,
     /// Why it has ended early. That matters only to a replay that gets there.
@@ -40,7 +40,7 @@ struct Confirmation {
     confirmed_by: u64,
 }
 
-impl Tape {
+impl ReadAhead {
     pub(super) fn new(log: Option<Log>) -> Self {
         Self {
             log,
@@ -81,7 +81,7 @@ impl Tape {
         Ok(self.entries.as_slice().first().map(|entry| (entry, time_of(entry))))
     }
 
-    /// Takes the entry that [`Tape::peek`] has returned.
+    /// Takes the entry that [`ReadAhead::peek`] has returned.
     pub(super) fn take(&mut self) -> Option<Entry> {
         self.entries.next()
     }

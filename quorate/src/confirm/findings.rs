@@ -1,13 +1,13 @@
-//! [`Standing`]: how this replica's state relates to the confirmed one.
+//! [`Findings`]: how this replica's state relates to the confirmed one.
 
 use std::collections::BTreeMap;
 
-use super::{Count, Failure, HashReport, Hold, MAX_STEPS, Report, Verdict};
+use super::{Count, Failure, HashReport, MAX_STEPS, Pause, Report, Verdict};
 use crate::codec::{Step, hash::StateHash};
 
 /// What a replica knows beyond the replicated [`Count`].
 #[derive(Clone, Default, Debug)]
-pub(crate) struct Standing {
+pub(crate) struct Findings {
     /// A copy of the replica's count.
     pub(crate) count: Count,
     /// This replica's hashes at the open comparisons, `None` if it has none. It lacks a comparison that it has skipped,
@@ -17,14 +17,14 @@ pub(crate) struct Standing {
     pub(crate) matched: u64,
     /// That match proves its state right. It does not if the replica abstains.
     pub(crate) is_witness: bool,
-    pub(crate) departure: Option<Departure>,
+    pub(crate) divergence: Option<Divergence>,
     /// A [rollback](Count::rollback) has been under way since the last match, so a difference is expected.
     pub(crate) is_rolling_back: bool,
     /// The state comes from an earlier run's checkpoint, and has not matched a confirmation since.
     pub(crate) is_inherited: bool,
     /// How often the state was replaced by a snapshot.
     pub(crate) restores: u64,
-    /// The first of this replica's failures that await a verdict: one more than a verdict can hold.
+    /// The first of this replica's failures that await a verdict: one more than a verdict can list.
     undecided: Vec<Failure>,
     /// The entry of a failed step that has left the state half changed, until the state is rebuilt.
     pub(crate) broken_at: Option<u64>,
@@ -32,7 +32,7 @@ pub(crate) struct Standing {
 
 /// A replica's state is not the confirmed one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Departure {
+pub(crate) struct Divergence {
     /// Where that showed. A snapshot from here on repairs it.
     pub(crate) index: u64,
     /// The node had not caught up yet, so its release has failed to reproduce the past.
@@ -44,7 +44,7 @@ pub(crate) struct Departure {
     pub(crate) may_rebuild: bool,
 }
 
-/// How a departure has shown.
+/// How a divergence has shown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Cause {
     /// Another hash was confirmed.
@@ -66,21 +66,22 @@ impl Cause {
     }
 }
 
-impl Standing {
+impl Findings {
     /// Returns whether this replica's state may be wrong, or is about to be replaced.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        self.departure.is_some() || self.is_disputed() || self.is_choosing() || !self.is_decided()
+        self.divergence.is_some() || self.is_disputed() || self.is_choosing() || !self.is_decided()
     }
 
     pub(crate) const fn is_disputed(&self) -> bool {
         self.count.disputed > 0
     }
 
-    /// Notes that the state differs from a confirmed one. A differing hash adds nothing to an earlier departure.
-    pub(crate) fn depart(&mut self, index: u64, is_in_replay: bool, cause: Cause) {
-        if self.departure.is_none() || cause != Cause::Hash {
+    /// Notes that the state differs from a confirmed one. A differing hash adds nothing to an earlier divergence.
+    pub(crate) fn diverge(&mut self, index: u64, is_in_replay: bool, cause: Cause) {
+        if self.divergence.is_none() || cause != Cause::Hash {
             let is_inherited = self.is_inherited;
-            self.departure = Some(Departure { index, is_in_replay, is_inherited, cause, may_rebuild: false });
+            self.divergence =
+                Some(Divergence { index, is_in_replay, is_inherited, cause, may_rebuild: false });
         }
     }
 
@@ -92,12 +93,12 @@ impl Standing {
         }
 
         // If it stood aside, it would leave the state to a peer whose memory may have failed too.
-        if self.departure.is_some_and(|departure| departure.may_rebuild) {
+        if self.divergence.is_some_and(|divergence| divergence.may_rebuild) {
             return None;
         }
 
-        // A replica that has departed stands aside, so that the remaining voters can be a majority.
-        let is_aside = self.departure.is_some();
+        // A replica that has diverged stands aside, so that the remaining voters can be a majority.
+        let is_aside = self.divergence.is_some();
         let failures = self.undecided.iter().take(MAX_STEPS).filter(|_| self.broken_at.is_none());
         let failures: Vec<Failure> = failures.copied().collect();
 
@@ -123,7 +124,7 @@ impl Standing {
         let contested = self.count.verdicts.first_contested();
         self.count.open.iter().find_map(|open| {
             let comparison = open.index;
-            let is_aside = self.departure.is_some();
+            let is_aside = self.divergence.is_some();
             let hash = match contested {
                 _ if is_aside => None,
                 // An objection goes first. Otherwise a verdict could fail a step that is part of a confirmed state.
@@ -150,7 +151,7 @@ impl Standing {
     /// Returns a match of `node` that the cluster needs to know of: to promote it, or to ask it for a snapshot.
     fn due_match(&self, node: u64) -> Option<u64> {
         let count = &self.count;
-        if self.departure.is_some() || self.matched == 0 {
+        if self.divergence.is_some() || self.matched == 0 {
             return None;
         }
 
@@ -184,18 +185,18 @@ impl Standing {
         self.count.confirmed.index
     }
 
-    pub(crate) const fn hold(&self) -> Option<&Hold> {
-        self.count.hold.as_ref()
+    pub(crate) const fn pause(&self) -> Option<&Pause> {
+        self.count.pause.as_ref()
     }
 
     /// Returns whether one member's state is being chosen.
     pub(crate) fn is_choosing(&self) -> bool {
-        self.hold().is_some_and(|hold| hold.keeps_state)
+        self.pause().is_some_and(|pause| pause.keeps_state)
     }
 }
 
 /// Failed steps.
-impl Standing {
+impl Findings {
     pub(crate) fn set_undecided(&mut self, failures: &[Failure]) {
         self.undecided = failures.iter().take(MAX_STEPS + 1).copied().collect();
     }
@@ -238,6 +239,6 @@ impl Standing {
     }
 
     fn may_settle(&self, node: u64) -> bool {
-        self.count.voters.contains(&node) && self.departure.is_none() && self.broken_at.is_none()
+        self.count.voters.contains(&node) && self.divergence.is_none() && self.broken_at.is_none()
     }
 }

@@ -9,7 +9,7 @@ use tracing::info;
 
 use super::{
     address::Address,
-    presence::Sponsor,
+    local_node::Sponsor,
     protocol::{self, Caller, JOIN_TIMEOUT, Join, Refusal, Request, Welcome},
 };
 use crate::{
@@ -153,7 +153,7 @@ impl Admission {
         let own_id = client.node.id();
 
         // After `Kind::Add`, Raft would promote the node once it has caught up, even if it should take over another member's
-        // seat or be a standby (decision 56).
+        // vote or be a standby (decision 56).
         let mut kind = Kind::Join;
 
         let mut reserved = None;
@@ -176,7 +176,7 @@ impl Admission {
 
             // The node takes an id that was added for its address, if no store has used it. A missing record does not
             // prove that for a founder, which is a voter from the start and may have voted without publishing one.
-            // A founder that has lost its seat since is a standby.
+            // A founder that has lost its vote since is a standby.
             let may_have_voted = membership.is_voter(id) || list.standbys.contains(&id.0);
             let is_unused = holder.protocol == 0 && !may_have_voted && holder.id != former_id;
             if is_unused && reserved.is_none() {
