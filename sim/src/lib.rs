@@ -64,7 +64,7 @@ pub struct Options {
     /// Kinds of faults to disable.
     #[serde(default)]
     pub without: Vec<Without>,
-    /// The workload, one of [`workload::Service::NAMES`] or [`Stack::REAL_ONLY_WORKLOADS`]. Drawn from the seed if `None`.
+    /// The workload, one of [`workload::NAMES`] or [`Stack::REAL_ONLY_WORKLOADS`]. Drawn from the seed if `None`.
     #[serde(default)]
     pub workload: Option<String>,
     /// Fault rates that override those drawn from the seed.

@@ -198,7 +198,7 @@ pub use config::limits::{Limits, LimitsError, QueueLimit};
 pub use config::options::Options;
 pub use connection::call::CallError;
 pub use pki::credentials::Credentials;
-pub use pki::names::{ClusterId, NameError, node_name, node_of};
+pub use pki::names::{ClusterId, NameError, node_name};
 pub use pki::secret::{Secret, SecretError};
 pub use port::PeerPort;
 pub use protocol::version::VERSION as TRANSPORT_VERSION;

@@ -153,7 +153,7 @@ impl KvError {
 
     /// The inverse of [`KvError::to_wire`].
     #[must_use]
-    pub fn from_wire(error: CommandError) -> Self {
+    pub(crate) fn from_wire(error: CommandError) -> Self {
         if let Some(error) = AuthError::from_wire(error.auth()) {
             return Self::Auth(error);
         }

@@ -51,7 +51,7 @@ impl Ticker {
     /// Maximum time that such a tick counts, in milliseconds. A leader that stalls for longer, because its
     /// process was paused or its disk was slow, accepts no renewals meanwhile, so the stall must not expire
     /// leases.
-    pub const MOST_MS: u64 = 1000;
+    pub(crate) const MOST_MS: u64 = 1000;
 
     /// Creates a ticker that has measured nothing yet.
     #[must_use]

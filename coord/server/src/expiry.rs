@@ -75,7 +75,7 @@ impl Expiries {
     }
 
     /// Exports the times, and their later changes, as metrics of this node.
-    pub fn export_as(&self, node: u64) {
+    pub(crate) fn export_as(&self, node: u64) {
         let mut known = lock(&self.0);
         known.node = Some(node);
         known.export();

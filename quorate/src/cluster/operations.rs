@@ -56,6 +56,8 @@ pub(crate) trait Application: Send + Sync {
 
     fn add_to_details(&self, details: &mut Details);
 
+    fn set_gauges(&self);
+
     /// Carries out a request that is about the state.
     fn carry_out(&self, action: Action) -> BoxedFuture<'_, Result<String>>;
 }

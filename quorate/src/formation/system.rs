@@ -1,8 +1,8 @@
 //! The real [`Environment`]: a QUIC port and a directory in the file system.
 
 use std::{
-    fs::{self, DirBuilder, File},
-    io::{self, Write as _},
+    fs::{self, DirBuilder},
+    io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
@@ -34,6 +34,7 @@ use crate::{
         PeerControl,
         control::{Clock as _, SystemClock, micros},
     },
+    settings::replace_file,
 };
 
 pub(crate) const NODE_FILE: &str = "quorate.node";
@@ -163,15 +164,8 @@ pub(crate) fn note_pending(dir: &Path, cluster: u64, id: NodeId, recovered_log: 
     write_node_file(dir, &pending_file(cluster, id, micros(SystemClock.wall()), recovered_log))
 }
 
-/// Replaces the file atomically, so that a crash leaves either the old or the new one.
 fn write_node_file(dir: &Path, bytes: &[u8]) -> io::Result<()> {
-    let new = dir.join(format!("{NODE_FILE}.new"));
-    let mut file = File::create(&new)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-
-    fs::rename(new, dir.join(NODE_FILE))?;
-    File::open(dir)?.sync_all()
+    replace_file(&dir.join(NODE_FILE), bytes)
 }
 
 /// Creates the directory if necessary, and locks it.

@@ -454,7 +454,7 @@ fn is_ascending(urls: &[String]) -> bool {
 
 /// Returns the `host:port` parts of `urls`, without their schemes.
 #[must_use]
-pub fn host_ports(urls: &[String]) -> BTreeSet<&str> {
+pub(crate) fn host_ports(urls: &[String]) -> BTreeSet<&str> {
     urls.iter().map(|url| url.split_once("://").map_or(url.as_str(), |(_, rest)| rest)).collect()
 }
 

@@ -23,7 +23,7 @@ pub use control::{
     Controllers, Expelled, Link, NewStore, Options, PeerControl, Peers, SaveMembers, addresses, outcome,
 };
 pub use error::MembershipError;
-pub use list::host_ports;
+pub(crate) use list::host_ports;
 pub use timeline::{Beginning, MARGIN, Timeline};
 pub use wire::{
     BackupRecord, Change, Kind, MemberList, Outcome, RaftMembers, Receipt, Record, Request, SpaceReport,

@@ -64,7 +64,7 @@ impl Timeline {
 
     /// Returns the number that stands for the log entry at `index`, and for no entry of another timeline.
     #[must_use]
-    pub const fn number_of(self, index: u64) -> u64 {
+    pub(crate) const fn number_of(self, index: u64) -> u64 {
         self.floor.saturating_add(index.saturating_sub(self.forked_at))
     }
 }

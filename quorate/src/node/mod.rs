@@ -12,14 +12,13 @@
 //! | `once`, `waiting`, `leader`, `deliver`, `membership`, `process` | Further calls of the handle |
 //! | `stalls`, `maintenance` | Notice a state machine that is stuck; scrub the tables |
 //! | `trial` | Finds out whether a command frees space, while a disk is full |
-//! | `status`, `admin`, `backup`, `gauges` | What an application adds to its member's health, administration, backups and metrics |
+//! | `status`, `admin`, `backup` | What an application adds to its member's health and metrics, administration and backups |
 
 mod admin;
 mod any;
 pub(crate) mod backup;
 mod deliver;
 mod entry_sender;
-mod gauges;
 mod leader;
 mod maintenance;
 mod membership;

@@ -1,4 +1,4 @@
-//! What an application adds to the health and the administration of its [member](crate::cluster).
+//! What an application adds to the health, the metrics and the administration of its [member](crate::cluster).
 
 use super::shared::NodeShared;
 use crate::{
@@ -10,6 +10,7 @@ use crate::{
     },
     error::{Result, Stopped},
     problem::Problem,
+    task::register_gauge,
 };
 
 impl Application for NodeShared {
@@ -69,6 +70,12 @@ impl Application for NodeShared {
     fn add_to_details(&self, details: &mut Details) {
         details.build = Some((self.context.build >> 32) as u32);
         details.confirmed = Some(self.monitor.confirm.findings().confirmed());
+    }
+
+    fn set_gauges(&self) {
+        let gauge = |name, help| register_gauge(name, help, self.context.raft.id());
+        gauge("quorate_app_version", "Version of the application's state.").set(self.version.get());
+        gauge("quorate_app_timers", "Pending timers.").set(self.monitor.stopwatch.pending_timers() as f64);
     }
 
     fn carry_out(&self, action: Action) -> BoxedFuture<'_, Result<String>> {

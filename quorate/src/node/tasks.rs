@@ -26,8 +26,6 @@ pub(super) const EARLY_TASKS: &[Task] = &[
     }),
     ("compares and settles", |node| once_caught_up(node, node.confirmer.lead_forever())),
     ("ends its pauses", |node| once_caught_up(node, node.confirmer.end_own_pauses())),
-    // A simulated node has no directory, and no metrics.
-    ("sets gauges", |node| run_if(node.context.dir.is_some(), node.publish_gauges())),
 ];
 
 /// These run from the end of the start.

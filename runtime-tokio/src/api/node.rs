@@ -370,17 +370,6 @@ impl<S: StateMachine> Node<S> {
         self.shared().findings.agreement.subscribe()
     }
 
-    /// Hashes the state at the last applied entry and sends the hash to the other replicas. It is compared with
-    /// those that hash at the same entry, as all do when the group is idle. Writes nothing to the log, and does
-    /// nothing unless [`Builder::compare_state_every`] is set.
-    ///
-    /// # Errors
-    /// As [`Node::inspect`].
-    pub async fn compare_state(&self) -> Result<(), ReadError> {
-        let Some(detector) = self.shared().detector.get().cloned() else { return Ok(()) };
-        self.shared().read_internal(1, move |machine, at| detector.hash(machine, at.last.index)).await
-    }
-
     /// Returns a watch channel with the node's leadership and log indexes.
     #[must_use]
     pub fn progress(&self) -> watch::Receiver<Progress> {

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use quorate_sim::{
-    Count, Options, Profile, Schedule, Stack, Summary, Trace, Without, run_pictured, spec, workload::Service,
+    Count, Options, Profile, Schedule, Stack, Summary, Trace, Without, run_pictured, spec, workload,
 };
 
 use super::{clock, code, progress_bar, silence_panics, write_page, write_schedule};
@@ -36,7 +36,7 @@ pub(crate) struct Args {
     #[arg(long, value_enum, value_delimiter = ',')]
     without: Vec<Without>,
     /// Workload to run on the nodes [default: drawn from the seed]
-    #[arg(long, value_parser = clap::builder::PossibleValuesParser::new([Service::NAMES, Stack::REAL_ONLY_WORKLOADS].concat()))]
+    #[arg(long, value_parser = clap::builder::PossibleValuesParser::new([workload::NAMES, Stack::REAL_ONLY_WORKLOADS].concat()))]
     workload: Option<String>,
     /// Initial number of nodes, 1 to 9 [default: drawn from the seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]

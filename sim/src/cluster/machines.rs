@@ -289,7 +289,7 @@ fn describe(entry: &Entry, sessions: bool) -> String {
 fn broken(anomaly: Anomaly) -> Broken {
     let invariant = match anomaly {
         Anomaly::Reply { .. } | Anomaly::Gap { .. } | Anomaly::Lost { .. } => "S6",
-        Anomaly::Read { .. } | Anomaly::Order { .. } => "R1",
+        Anomaly::Read { .. } => "R1",
     };
     Broken(invariant, anomaly.to_string())
 }

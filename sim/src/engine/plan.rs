@@ -156,12 +156,6 @@ impl Profile {
     pub(crate) const fn may_sleep(self) -> bool {
         matches!(self, Self::Membership | Self::Clock | Self::Everything)
     }
-
-    /// Returns whether the profile breaks Raft's assumptions, so that the checks must report a violation.
-    #[must_use]
-    pub const fn must_be_noticed(self) -> bool {
-        matches!(self, Self::Drift | Self::Lies | Self::Stale)
-    }
 }
 
 /// The parameters drawn from a seed. Times are in µs, and probabilities range from 0 to 1.

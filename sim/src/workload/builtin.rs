@@ -16,22 +16,22 @@ use super::{
 };
 
 /// A linearizability checker for a history of the plain state machine. It does not use the log.
-pub type Search = fn(&[Completed], &Bounds) -> Opinion;
+pub(crate) type Search = fn(&[Completed], &Bounds) -> Opinion;
 
 /// A state machine together with its workload.
 #[derive(Clone)]
-pub struct Service {
+pub(crate) struct Service {
     /// The name that selects the service.
-    pub name: &'static str,
+    pub(crate) name: &'static str,
     /// Generates the client operations.
-    pub workload: Arc<dyn Workload>,
+    pub(crate) workload: Arc<dyn Workload>,
     /// Creates the state machine without sessions, which takes the workload's commands directly.
-    pub plain: Machines,
+    pub(crate) plain: Machines,
     /// Creates the state machine with sessions, which takes the commands wrapped in
     /// [`Request`](super::Request)s.
-    pub with_sessions: Machines,
+    pub(crate) with_sessions: Machines,
     /// The linearizability checker for its histories, if it has one.
-    pub search: Option<Search>,
+    pub(crate) search: Option<Search>,
     /// Stateful clients, background tasks and an auditor. Sessions are disabled if this is set.
     pub(crate) extensions: Option<Extensions>,
     /// The state machine that the nodes run instead of `plain` and `with_sessions`.
@@ -52,7 +52,7 @@ impl Default for Service {
 
 impl Service {
     /// The names of the built-in services in this build.
-    pub const NAMES: &[&str] = &[
+    pub(crate) const NAMES: &[&str] = &[
         "register",
         "counter",
         "append-list",
@@ -68,11 +68,11 @@ impl Service {
     pub(crate) const USER: &str = "user";
 
     /// The session limit, low enough that some sessions expire in a run.
-    pub const SESSIONS: u32 = 16;
+    pub(crate) const SESSIONS: u32 = 16;
 
     /// Returns the built-in service with this name.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub(crate) fn named(name: &str) -> Option<Self> {
         let (keys, reads) = (5, 0.3);
         match name {
             "register" => {
@@ -105,7 +105,7 @@ impl Service {
     }
 
     /// Creates a service from a workload and a state machine factory.
-    pub fn new<M: Replicated>(
+    pub(crate) fn new<M: Replicated>(
         name: &'static str,
         workload: impl Workload + 'static,
         machine: impl Fn() -> M + Clone + Send + Sync + 'static,
@@ -125,7 +125,7 @@ impl Service {
 
     /// Adds a linearizability checker.
     #[must_use]
-    pub fn searched(self, search: Search) -> Self {
+    pub(crate) fn searched(self, search: Search) -> Self {
         Self { search: Some(search), ..self }
     }
 }

@@ -11,7 +11,7 @@ use super::{
 
 /// The client side of a session. It keeps unanswered commands so that they can be retried.
 #[derive(Clone, Debug, Default)]
-pub struct Client {
+pub(crate) struct Client {
     session: Option<u64>,
     /// The last sequence number assigned.
     last: u64,
@@ -21,23 +21,24 @@ pub struct Client {
 impl Client {
     /// Returns the session id, if a session is open.
     #[must_use]
-    pub const fn session(&self) -> Option<u64> {
+    pub(crate) const fn session(&self) -> Option<u64> {
         self.session
     }
 
     /// Returns the sequence numbers of the unanswered commands.
-    pub fn waiting(&self) -> impl Iterator<Item = u64> {
+    #[cfg(test)]
+    pub(crate) fn waiting(&self) -> impl Iterator<Item = u64> {
         self.waiting.keys().copied()
     }
 
     /// Starts using a new session, and forgets the commands of the previous one.
-    pub fn opened(&mut self, session: u64) {
+    pub(crate) fn opened(&mut self, session: u64) {
         *self = Self { session: Some(session), ..Self::default() };
     }
 
     /// Registers a command, and returns its sequence number and encoded request. Returns `None` if no session
     /// is open or too many commands are unanswered.
-    pub fn send(&mut self, command: Bytes) -> Option<(u64, Bytes)> {
+    pub(crate) fn send(&mut self, command: Bytes) -> Option<(u64, Bytes)> {
         let next = self.last + 1;
         if self.session.is_none() || next - self.acknowledged() > AHEAD {
             return None;
@@ -49,14 +50,14 @@ impl Client {
 
     /// Returns the encoded request for retrying an unanswered command.
     #[must_use]
-    pub fn again(&self, sequence: u64) -> Option<Bytes> {
+    pub(crate) fn again(&self, sequence: u64) -> Option<Bytes> {
         let (session, command) = (self.session?, self.waiting.get(&sequence)?.clone());
         let acknowledged = self.acknowledged();
         Some(Request::Command { session, sequence, acknowledged, command }.encode())
     }
 
     /// Handles an answer. Only the first for each command counts, and an unknown session drops all commands.
-    pub fn answered(&mut self, sequence: u64, answer: &Answer) {
+    pub(crate) fn answered(&mut self, sequence: u64, answer: &Answer) {
         match answer {
             Answer::UnknownSession => *self = Self::default(),
             Answer::Done(_)

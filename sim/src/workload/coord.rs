@@ -31,7 +31,7 @@ const WHOLE: u64 = 64;
 /// over commands and replies that periodically includes the store's hash. Divergence is detected as soon as a
 /// reply shows it, and within 64 commands otherwise.
 #[derive(Clone, Default, Debug)]
-pub struct Coord {
+pub(crate) struct Coord {
     store: Machine,
     applied: u64,
     chain: u64,
@@ -44,7 +44,7 @@ impl Coord {
 
     /// Returns the underlying store.
     #[must_use]
-    pub const fn store(&self) -> &Machine {
+    pub(crate) const fn store(&self) -> &Machine {
         &self.store
     }
 }
@@ -125,11 +125,11 @@ pub(crate) fn read(store: &Machine, query: &[u8]) -> Bytes {
 
 /// A workload of puts, deletes, transactions, reads and compactions on a few keys.
 #[derive(Clone, Copy, Debug)]
-pub struct CoordLoad {
+pub(crate) struct CoordLoad {
     /// The number of keys.
-    pub keys: u64,
+    pub(crate) keys: u64,
     /// The fraction of operations that are reads.
-    pub reads: f64,
+    pub(crate) reads: f64,
 }
 
 impl CoordLoad {

@@ -16,13 +16,13 @@ pub struct Counter;
 
 /// Encodes a command that adds `n` to a counter, wrapping on overflow.
 #[must_use]
-pub fn add(key: u8, n: u64) -> Bytes {
+pub(crate) fn add(key: u8, n: u64) -> Bytes {
     keyed::command(key, &n.to_le_bytes())
 }
 
 /// Decodes the total in a reply, or returns `None` if the reply is malformed.
 #[must_use]
-pub fn total(reply: &[u8]) -> Option<u64> {
+pub(crate) fn total(reply: &[u8]) -> Option<u64> {
     reply.try_into().map(u64::from_le_bytes).ok()
 }
 
@@ -49,7 +49,7 @@ impl Object for Counter {
 
 /// A workload of additions and reads on a few counters.
 #[derive(Clone, Copy, Debug)]
-pub struct CounterLoad {
+pub(crate) struct CounterLoad {
     /// The number of counters.
     pub keys: u8,
     /// The fraction of operations that are reads.

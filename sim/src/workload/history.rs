@@ -23,25 +23,25 @@ pub struct Completed {
 
 /// Records operations as they begin and end.
 #[derive(Clone, Debug, Default)]
-pub struct History(Vec<Completed>);
+pub(crate) struct History(Vec<Completed>);
 
 impl History {
     /// Records an invocation, and returns the operation's number.
-    pub fn invoke(&mut self, client: usize, op: Bytes, write: bool, now: u64) -> usize {
+    pub(crate) fn invoke(&mut self, client: usize, op: Bytes, write: bool, now: u64) -> usize {
         let index = None;
         self.0.push(Completed { client, op, write, invoked: now, returned: None, index, reply: None });
         self.0.len() - 1
     }
 
     /// Records the log index at which an operation took effect. Later calls, for retries, are ignored.
-    pub fn effect(&mut self, op: usize, at: u64) {
+    pub(crate) fn effect(&mut self, op: usize, at: u64) {
         if let Some(op) = self.0.get_mut(op) {
             op.index.get_or_insert(at);
         }
     }
 
     /// Records an operation's reply. Later replies are ignored.
-    pub fn returned(&mut self, op: usize, reply: Bytes, now: u64) {
+    pub(crate) fn returned(&mut self, op: usize, reply: Bytes, now: u64) {
         if let Some(op) = self.0.get_mut(op).filter(|op| op.returned.is_none()) {
             op.returned = Some(now);
             op.reply = Some(reply);
@@ -50,7 +50,7 @@ impl History {
 
     /// Returns all operations in invocation order, including those without a reply.
     #[must_use]
-    pub fn completed(&self) -> &[Completed] {
+    pub(crate) fn completed(&self) -> &[Completed] {
         &self.0
     }
 }

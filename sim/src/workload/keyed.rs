@@ -14,7 +14,7 @@ use super::{
 const VERSION: u8 = 1;
 
 /// The reply to a malformed command or query. No object's own reply is a single byte.
-pub const MALFORMED: &[u8] = &[0xFF];
+pub(crate) const MALFORMED: &[u8] = &[0xFF];
 
 /// The sequential specification of an object type. [`Keyed`] executes it, and [`search`](super::search())
 /// checks histories against it.
@@ -60,7 +60,7 @@ impl<O: Object> fmt::Debug for Keyed<O> {
 impl<O: Object> Keyed<O> {
     /// Returns an object's state.
     #[must_use]
-    pub fn object(&self, key: u8) -> &O::State {
+    pub(crate) fn object(&self, key: u8) -> &O::State {
         &self.objects[usize::from(key)]
     }
 
@@ -138,7 +138,7 @@ impl<O: Object> Replicated for Keyed<O> {
 
 /// Wraps an object's own command into a command for [`Keyed`].
 #[must_use]
-pub fn command(key: u8, own: &[u8]) -> Bytes {
+pub(crate) fn command(key: u8, own: &[u8]) -> Bytes {
     [&[VERSION, key][..], own].concat().into()
 }
 

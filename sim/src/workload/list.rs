@@ -7,29 +7,30 @@ use bytes::Bytes;
 use super::{
     Op, Random, Workload,
     codec::Reader,
-    keyed::{self, Keyed, Object, number},
+    keyed::{self, Object, number},
     machine::fingerprint,
 };
 
 /// A state machine of 256 lists, all initially empty.
-pub type Lists = Keyed<List>;
+#[cfg(test)]
+pub(crate) type Lists = super::Keyed<List>;
 
 /// One list. An append replies with the new length, and a read with the [`Contents`].
 #[derive(Clone, Copy, Debug)]
-pub struct List;
+pub(crate) struct List;
 
 /// The number of items that a list retains, which keeps replies at a fixed size.
-pub const KEPT: usize = 8;
+pub(crate) const KEPT: usize = 8;
 
 /// A summary of a list: its length, a hash of all items, and the latest items.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct Contents {
+pub(crate) struct Contents {
     /// The number of items.
-    pub len: u64,
+    pub(crate) len: u64,
     /// A hash of all its items in their order.
-    pub hash: u64,
+    pub(crate) hash: u64,
     /// The latest items. Item *i*, counted from 0, is at index *i* mod [`KEPT`].
-    pub last: [u64; KEPT],
+    pub(crate) last: [u64; KEPT],
 }
 
 impl Contents {
@@ -41,7 +42,7 @@ impl Contents {
 
     /// Decodes the reply to a read, or returns `None` if it is malformed.
     #[must_use]
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader(bytes);
         let mut contents = Self { len: reader.u64()?, hash: reader.u64()?, last: [0; KEPT] };
         for item in &mut contents.last {
@@ -71,13 +72,13 @@ impl Hash for Contents {
 
 /// Encodes a command that appends `item` to a list.
 #[must_use]
-pub fn append(key: u8, item: u64) -> Bytes {
+pub(crate) fn append(key: u8, item: u64) -> Bytes {
     keyed::command(key, &item.to_le_bytes())
 }
 
 /// Decodes the length in the reply to an append, or returns `None` if the reply is malformed.
 #[must_use]
-pub fn length(reply: &[u8]) -> Option<u64> {
+pub(crate) fn length(reply: &[u8]) -> Option<u64> {
     reply.try_into().map(u64::from_le_bytes).ok()
 }
 
@@ -104,11 +105,11 @@ impl Object for List {
 
 /// A workload of appends and reads on a few lists.
 #[derive(Clone, Copy, Debug)]
-pub struct ListLoad {
+pub(crate) struct ListLoad {
     /// The number of lists.
-    pub keys: u8,
+    pub(crate) keys: u8,
     /// The fraction of operations that are reads.
-    pub reads: f64,
+    pub(crate) reads: f64,
 }
 
 impl Workload for ListLoad {

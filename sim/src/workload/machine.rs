@@ -159,15 +159,15 @@ impl fmt::Debug for dyn Replica {
 }
 
 /// A factory for state machines in their initial state.
-pub type Machines = Arc<dyn Fn() -> Box<dyn Replica> + Send + Sync>;
+pub(crate) type Machines = Arc<dyn Fn() -> Box<dyn Replica> + Send + Sync>;
 
 /// Wraps a constructor into a type-erased factory.
-pub fn machines<M: Replicated>(new: impl Fn() -> M + Send + Sync + 'static) -> Machines {
+pub(crate) fn machines<M: Replicated>(new: impl Fn() -> M + Send + Sync + 'static) -> Machines {
     Arc::new(move || replica(new()))
 }
 
 /// Erases the type of a state machine.
-pub fn replica<M: Replicated>(machine: M) -> Box<dyn Replica> {
+pub(crate) fn replica<M: Replicated>(machine: M) -> Box<dyn Replica> {
     Box::new(Erased { machine, applied: 0 })
 }
 

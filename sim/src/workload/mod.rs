@@ -1,17 +1,16 @@
 //! State machines for simulated nodes, the client operations on them, and checkers for the replies.
 //!
-//! - A state machine that answers queries implements [`Replicated`]. The built-in ones are [`Keyed`]
-//!   registers, counters and lists, and the coordination service's store (feature `coord`). Wrapping one in
-//!   [`Sessions`] makes retries safe. [`Builder::state_machine`](crate::Builder::state_machine) needs neither.
-//! - A [`Workload`] generates client operations. A [`Service`] names a state machine with its workload.
-//! - Replies are checked by a [`Witness`], which takes the log as the linearization order; by [`search()`],
-//!   which does not use the log; by a [`SessionOracle`]; and by the user's [`Checker`].
+//! - A state machine that answers queries implements [`Replicated`], as the built-in [`Keyed`] registers and counters do.
+//!   [`Builder::state_machine`](crate::Builder::state_machine) does not need that.
+//! - A [`Workload`] generates client operations.
+//! - Each reply is checked against the order of the log; by [`search()`], which does not use the log; and by the user's
+//!   [`Checker`].
 
 mod builtin;
 mod client;
 mod codec;
 #[cfg(feature = "coord")]
-pub mod coord;
+pub(crate) mod coord;
 pub mod counter;
 pub(crate) mod custom;
 mod extensions;
@@ -19,7 +18,7 @@ mod history;
 mod keyed;
 #[cfg(feature = "coord")]
 mod leases;
-pub mod list;
+mod list;
 mod machine;
 #[cfg(feature = "coord")]
 mod messaging;
@@ -38,18 +37,31 @@ mod witness;
 
 use bytes::Bytes;
 
-pub use builtin::{Search, Service};
-pub use client::Client;
-pub(crate) use extensions::{Auditor, BackgroundTask, Extensions, StatefulClients};
-pub use history::{Completed, History};
-pub use keyed::{Keyed, MALFORMED, Object, command, query};
-pub use machine::{Machines, Replica, Replicated, State, machines, replica};
-pub use oracle::SessionOracle;
+pub use history::Completed;
+pub use keyed::{Keyed, Object, query};
+pub use machine::{Replica, Replicated, State};
 pub use random::Random;
-pub use request::{Answer, Request};
 pub use search::{Bounds, Opinion, search};
-pub use sessions::{AHEAD, Sessions};
-pub use witness::{Anomaly, Witness, witness};
+
+pub(crate) use builtin::Service;
+pub(crate) use client::Client;
+pub(crate) use extensions::{Auditor, BackgroundTask, Extensions, StatefulClients};
+pub(crate) use history::History;
+pub(crate) use machine::{Machines, machines};
+pub(crate) use oracle::SessionOracle;
+pub(crate) use request::{Answer, Request};
+pub(crate) use sessions::Sessions;
+pub(crate) use witness::{Anomaly, Witness};
+
+#[cfg(test)]
+use {
+    keyed::{MALFORMED, command},
+    machine::replica,
+    sessions::AHEAD,
+};
+
+/// The built-in workloads that run on both stacks.
+pub const NAMES: &[&str] = Service::NAMES;
 
 /// A client operation.
 #[derive(Clone, PartialEq, Eq, Debug)]

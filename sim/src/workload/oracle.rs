@@ -15,7 +15,7 @@ use super::{
 /// It shares only the request format with [`Sessions`](super::Sessions). It keeps every answer while its
 /// session is open, and scans all sessions to find the one to expire.
 #[derive(Debug)]
-pub struct SessionOracle {
+pub(crate) struct SessionOracle {
     machine: Box<dyn Replica>,
     limit: usize,
     /// Each session's id, last use and acknowledged sequence number.
@@ -26,13 +26,13 @@ pub struct SessionOracle {
 impl SessionOracle {
     /// Creates an oracle for at most `limit` sessions around `machine`.
     #[must_use]
-    pub fn new(machine: Box<dyn Replica>, limit: u32) -> Self {
+    pub(crate) fn new(machine: Box<dyn Replica>, limit: u32) -> Self {
         let limit = limit.max(1) as usize;
         Self { machine, limit, sessions: Vec::new(), answered: BTreeMap::new() }
     }
 
     /// Applies the next log entry and returns its expected answer.
-    pub fn expect(&mut self, entry: &Entry) -> Answer {
+    pub(crate) fn expect(&mut self, entry: &Entry) -> Answer {
         let index = entry.id.index.0;
         let (name, sequence, acknowledged, command) = match Request::decode(&entry.payload) {
             None => return Answer::Malformed,
@@ -68,7 +68,8 @@ impl SessionOracle {
 
     /// Returns the state machine in its expected state.
     #[must_use]
-    pub fn machine(&self) -> &dyn Replica {
+    #[cfg(test)]
+    pub(crate) fn machine(&self) -> &dyn Replica {
         &*self.machine
     }
 

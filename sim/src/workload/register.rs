@@ -5,11 +5,12 @@ use bytes::Bytes;
 use super::{
     Op, Random, Workload,
     codec::Reader,
-    keyed::{self, Keyed, Object, number},
+    keyed::{self, Object, number},
 };
 
 /// A state machine of 256 registers, all initially 0.
-pub type Registers = Keyed<Register>;
+#[cfg(test)]
+pub(crate) type Registers = super::Keyed<Register>;
 
 /// One register. A read answers with its value.
 #[derive(Clone, Copy, Debug)]
@@ -125,7 +126,7 @@ impl Object for Register {
 
 /// A workload of reads, writes and compare-and-sets on a few registers.
 #[derive(Clone, Copy, Debug)]
-pub struct RegisterLoad {
+pub(crate) struct RegisterLoad {
     /// The number of registers.
     pub keys: u8,
     /// The fraction of operations that are reads.

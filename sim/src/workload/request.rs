@@ -11,7 +11,7 @@ const HEADER: usize = 2 + 3 * 8;
 
 /// The payload of a log entry for [`Sessions`](super::Sessions).
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Request {
+pub(crate) enum Request {
     /// Opens a session, whose id is the index of this entry. A duplicate is harmless, because unused sessions
     /// expire first.
     Open,
@@ -31,7 +31,7 @@ pub enum Request {
 impl Request {
     /// Encodes the request as the payload of a log entry.
     #[must_use]
-    pub fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         match self {
             Self::Open => Bytes::from_static(&[VERSION, 0]),
             Self::Command { session, sequence, acknowledged, command } => {
@@ -49,7 +49,7 @@ impl Request {
     /// Decodes a payload without copying the command. Returns `None` if it is malformed or of another
     /// version.
     #[must_use]
-    pub fn decode(payload: &Bytes) -> Option<Self> {
+    pub(crate) fn decode(payload: &Bytes) -> Option<Self> {
         let mut reader = Reader(payload);
         match (reader.u8()?, reader.u8()?) {
             (VERSION, 0) => reader.end().map(|()| Self::Open),
@@ -66,7 +66,7 @@ impl Request {
 
 /// The answer to a [`Request`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Answer {
+pub(crate) enum Answer {
     /// The state machine's reply. A retry gets the original one.
     Done(Bytes),
     /// A session was opened with this id.

@@ -16,7 +16,7 @@ use super::{
 };
 
 /// How far a command may be ahead of its client's acknowledgements. This bounds a session's cached replies.
-pub const AHEAD: u64 = 64;
+pub(crate) const AHEAD: u64 = 64;
 
 /// The version of the snapshot format.
 const VERSION: u8 = 1;
@@ -61,7 +61,7 @@ pub(crate) fn to_answer(reply: Option<Reply>) -> Answer {
 /// A session's id is the index of the entry that opened it, and at the limit the least recently used session
 /// expires. A client may have up to [`AHEAD`] commands in flight, in any order.
 #[derive(Clone, Debug)]
-pub struct Sessions<M> {
+pub(crate) struct Sessions<M> {
     limit: u32,
     /// The state machine until its first use. [`Sessions::new`] lacks the bound that wrapping it requires.
     unused: Option<M>,
@@ -71,13 +71,13 @@ pub struct Sessions<M> {
 impl<M> Sessions<M> {
     /// Wraps `machine`, allowing up to `limit` sessions (at least one).
     #[must_use]
-    pub fn new(machine: M, limit: u32) -> Self {
+    pub(crate) fn new(machine: M, limit: u32) -> Self {
         Self { limit, unused: Some(machine), wrapped: None }
     }
 
     /// Returns the inner state machine.
     #[must_use]
-    pub const fn machine(&self) -> &M {
+    pub(crate) const fn machine(&self) -> &M {
         let machine = match &self.wrapped {
             Some(wrapped) => &wrapped.machine().0,
             None => &self.unused,
@@ -87,7 +87,8 @@ impl<M> Sessions<M> {
 
     /// Returns the number of open sessions.
     #[must_use]
-    pub fn open(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn open(&self) -> usize {
         self.wrapped.as_ref().map_or(0, sessions::Sessions::open)
     }
 }

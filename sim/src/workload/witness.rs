@@ -1,23 +1,17 @@
-//! A linearizability checker that takes the log as the order of operations, and so needs no search.
+//! Checks that the log explains every reply: each must equal a reference replica's at that index.
 //!
-//! A history is linearizable if some order of its operations explains every reply and respects real time.
-//! This module checks that the log is such an order: every reply equals a reference replica's at that index,
-//! and no operation precedes one that returned before it began. A history that fails may be linearizable in
-//! another order, but it still breaks quorate's guarantee that the log is the order.
+//! The order in real time is checked elsewhere, by `R1` and by [`search`](super::search()).
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use quorate_core::{Entry, EntryKind, Membership};
 
-use super::{
-    history::Completed,
-    machine::{Machines, Replica},
-};
+use super::machine::{Machines, Replica};
 
 /// A reply that is inconsistent with the committed log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Anomaly {
+pub(crate) enum Anomaly {
     /// A command's reply differs from the reference's.
     #[error("the command at {index} is answered with {found:?}, expected {expected:?}")]
     Reply {
@@ -40,19 +34,6 @@ pub enum Anomaly {
         /// The reference's reply.
         expected: Bytes,
     },
-    /// An operation took effect before another that had returned before it began.
-    #[error(
-        "{} took effect at {index}, but began after an operation at {floor} had returned",
-        if *.write { "a command" } else { "a query" }
-    )]
-    Order {
-        /// The index at which it took effect.
-        index: u64,
-        /// The highest index of the operations that had returned before it began.
-        floor: u64,
-        /// `true` for a command, `false` for a query.
-        write: bool,
-    },
     /// An operation was answered, but its index is not in the log or holds another entry.
     #[error(
         "an operation is answered{}",
@@ -72,13 +53,12 @@ pub enum Anomaly {
     },
 }
 
-/// An online linearizability checker that uses the log as the order. The caller reports each committed entry,
-/// invocation and reply.
+/// Checks replies against the log as it grows. The caller reports each committed entry and each reply.
 ///
 /// The window bounds its memory: it keeps that many entries and at most that many deferred queries. A reply
-/// about an older entry is checked only for its order, and counted in [`Witness::unchecked`].
+/// about an older entry is not checked.
 #[derive(Debug)]
-pub struct Witness {
+pub(crate) struct Witness {
     window: usize,
     /// The reference replica at the last committed entry.
     head: Box<dyn Replica>,
@@ -90,17 +70,12 @@ pub struct Witness {
     /// Deferred queries and their replies, by index.
     queries: BTreeMap<u64, Vec<(Bytes, Bytes)>>,
     waiting: usize,
-    /// The highest index of any operation that has returned.
-    floor: u64,
-    /// The value of `floor` when each pending operation began.
-    open: BTreeMap<u64, u64>,
-    unchecked: u64,
 }
 
 impl Witness {
     /// Creates a witness for an empty log, with a window of `window` entries.
     #[must_use]
-    pub fn new(machines: &Machines, window: usize) -> Self {
+    pub(crate) fn new(machines: &Machines, window: usize) -> Self {
         Self {
             window: window.max(1),
             head: machines(),
@@ -109,9 +84,6 @@ impl Witness {
             between: VecDeque::new(),
             queries: BTreeMap::new(),
             waiting: 0,
-            floor: 0,
-            open: BTreeMap::new(),
-            unchecked: 0,
         }
     }
 
@@ -122,7 +94,7 @@ impl Witness {
 
     /// Returns the reference replica at the last committed entry.
     #[must_use]
-    pub fn reference(&self) -> &dyn Replica {
+    pub(crate) fn reference(&self) -> &dyn Replica {
         &*self.head
     }
 
@@ -131,17 +103,11 @@ impl Witness {
         self.between.back().map(|(_, reply)| reply.clone()).unwrap_or_default()
     }
 
-    /// Returns the number of replies that were too old to check.
-    #[must_use]
-    pub const fn unchecked(&self) -> u64 {
-        self.unchecked
-    }
-
     /// Reports the next committed entry, of any kind.
     ///
     /// # Errors
     /// Fails if the entry is out of order, or if a deferred query turns out to have a wrong reply.
-    pub fn commit(&mut self, entry: &Entry) -> Result<(), Anomaly> {
+    pub(crate) fn commit(&mut self, entry: &Entry) -> Result<(), Anomaly> {
         let found = entry.id.index.0;
         if found != self.at + 1 {
             return Err(Anomaly::Gap { expected: self.at + 1, found });
@@ -157,36 +123,8 @@ impl Witness {
 
     /// Returns the digest of the reference replica.
     #[must_use]
-    pub fn digest(&self) -> u64 {
+    pub(crate) fn digest(&self) -> u64 {
         self.head.digest()
-    }
-
-    /// Reports an invocation. `op` is an id chosen by the caller.
-    pub fn invoke(&mut self, op: u64) {
-        self.open.insert(op, self.floor);
-    }
-
-    /// Forgets an operation that will never be answered.
-    pub fn abandon(&mut self, op: u64) {
-        self.open.remove(&op);
-    }
-
-    /// Checks a command's reply. `index` is where it was applied, which for a retry is the original index.
-    ///
-    /// # Errors
-    /// Fails if the reply or its order is inconsistent with the log.
-    pub fn wrote(&mut self, op: u64, index: u64, reply: &Bytes) -> Result<(), Anomaly> {
-        self.order(op, index, true)?;
-        self.check_reply(index, reply)
-    }
-
-    /// Checks the reply to a linearizable query that was served at `index`.
-    ///
-    /// # Errors
-    /// Fails if the reply or its order is inconsistent with the log.
-    pub fn read(&mut self, op: u64, index: u64, query: &Bytes, reply: &Bytes) -> Result<(), Anomaly> {
-        self.order(op, index, false)?;
-        self.check_read(index, query, reply)
     }
 
     /// Checks the reply that any replica produced for the entry at `index`, whether or not a client received
@@ -194,13 +132,12 @@ impl Witness {
     ///
     /// # Errors
     /// Fails if it differs from the reference's reply.
-    pub fn check_reply(&mut self, index: u64, reply: &Bytes) -> Result<(), Anomaly> {
+    pub(crate) fn check_reply(&mut self, index: u64, reply: &Bytes) -> Result<(), Anomaly> {
         let Some(behind) = self.at.checked_sub(index).filter(|_| index > 0) else {
             return Err(Anomaly::Lost { index: Some(index) });
         };
         let place = (self.between.len() as u64).checked_sub(behind + 1);
         let Some((_, expected)) = place.and_then(|place| self.between.get(place as usize)) else {
-            self.unchecked += 1;
             return Ok(());
         };
         if reply != expected {
@@ -215,7 +152,7 @@ impl Witness {
     ///
     /// # Errors
     /// Fails if this reply or a deferred one differs from the reference's.
-    pub fn check_read(&mut self, index: u64, query: &Bytes, reply: &Bytes) -> Result<(), Anomaly> {
+    pub(crate) fn check_read(&mut self, index: u64, query: &Bytes, reply: &Bytes) -> Result<(), Anomaly> {
         if index > self.at {
             return Err(Anomaly::Lost { index: Some(index) });
         }
@@ -224,7 +161,6 @@ impl Witness {
         }
         let tail = self.at - self.between.len() as u64;
         if index < tail {
-            self.unchecked += 1;
             return Ok(());
         }
         if index == tail {
@@ -242,19 +178,10 @@ impl Witness {
     ///
     /// # Errors
     /// If a query was answered wrongly.
-    pub fn finish(&mut self) -> Result<(), Anomaly> {
+    pub(crate) fn finish(&mut self) -> Result<(), Anomaly> {
         while self.waiting > 0 {
             self.advance()?;
         }
-        Ok(())
-    }
-
-    fn order(&mut self, op: u64, index: u64, write: bool) -> Result<(), Anomaly> {
-        let floor = self.open.remove(&op).unwrap_or(0);
-        if index < floor || (write && index == floor) {
-            return Err(Anomaly::Order { index, floor, write });
-        }
-        self.floor = self.floor.max(index);
         Ok(())
     }
 
@@ -270,43 +197,6 @@ impl Witness {
         self.waiting -= queries.len();
         queries.iter().try_for_each(|(query, reply)| same(&*self.tail, index, query, reply))
     }
-}
-
-/// Checks a complete history against the complete log, starting at entry 1.
-///
-/// # Errors
-/// Returns the earliest anomaly.
-pub fn witness(history: &[Completed], log: &[Entry], machines: &Machines) -> Result<(), Anomaly> {
-    let mut witness = Witness::new(machines, usize::MAX);
-    for entry in log {
-        witness.commit(entry)?;
-    }
-    // An operation that returns at the instant when another begins counts as overlapping it.
-    let began = history.iter().enumerate().map(|(op, completed)| (completed.invoked, false, op));
-    let ended = history.iter().enumerate();
-    let ended = ended.filter_map(|(op, completed)| Some((completed.returned?, true, op)));
-    let mut events: Vec<(u64, bool, usize)> = began.chain(ended).collect();
-    events.sort_unstable();
-    for (_, returns, op) in events {
-        let Completed { op: bytes, write, index, reply, .. } = &history[op];
-        let (op, reply) = (op as u64, reply.clone().unwrap_or_default());
-        if !returns {
-            witness.invoke(op);
-            continue;
-        }
-        let index = index.ok_or(Anomaly::Lost { index: None })?;
-        if !write {
-            witness.read(op, index, bytes, &reply)?;
-            continue;
-        }
-        // The payload may start with a session header.
-        let entry = index.checked_sub(1).and_then(|place| log.get(place as usize));
-        if !entry.is_some_and(|entry| entry.kind == EntryKind::Command && entry.payload.ends_with(bytes)) {
-            return Err(Anomaly::Lost { index: Some(index) });
-        }
-        witness.wrote(op, index, &reply)?;
-    }
-    witness.finish()
 }
 
 fn apply(replica: &mut dyn Replica, entry: &Entry) -> Bytes {

@@ -1,13 +1,8 @@
 //! Keeps a peer connected by dialling it with exponential backoff.
 
-use std::{
-    future::pending,
-    hash::{BuildHasher as _, RandomState},
-    net::SocketAddr,
-    sync::Arc,
-    time::Duration,
-};
+use std::{future::pending, net::SocketAddr, sync::Arc};
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use quinn::{Connection, ConnectionError, Endpoint};
 use quorate_core::NodeId;
 use tokio::{
@@ -84,7 +79,7 @@ impl Dialler {
 
     async fn dial_forever(&mut self) {
         let peer = self.peer.clone();
-        let mut backoff = Backoff::new(&self.shared.limits);
+        let mut delays = backoff(&self.shared.limits);
         let mut address_changes = peer.address();
         loop {
             if peer.link().is_some() {
@@ -92,19 +87,19 @@ impl Dialler {
             }
             peer.disconnected().await;
             if peer.take_healthy() {
-                backoff.reset();
+                delays = backoff(&self.shared.limits);
             } else {
                 tokio::select! {
                     () = peer.connected() => continue,
-                    _ = address_changes.changed() => backoff.reset(),
-                    () = sleep(backoff.pause()) => {}
+                    _ = address_changes.changed() => delays = backoff(&self.shared.limits),
+                    () = sleep(delays.next().unwrap_or(self.shared.limits.backoff_max)) => {}
                 }
             }
             let address = address_changes.borrow_and_update().clone();
             let Some(address) = address else {
                 // Until the peer is in the address book, only the peer can dial.
                 let _peer_is_here = address_changes.changed().await;
-                backoff.reset();
+                delays = backoff(&self.shared.limits);
                 continue;
             };
             // If the peer connects first, abandon this attempt. Never abandon a successful attempt, though:
@@ -113,7 +108,7 @@ impl Dialler {
                 biased;
                 () = self.attempt(&address) => {}
                 () = peer.connected() => {}
-                _ = address_changes.changed() => backoff.reset(),
+                _ = address_changes.changed() => delays = backoff(&self.shared.limits),
             }
         }
     }
@@ -285,34 +280,15 @@ impl Dialler {
     }
 }
 
-/// Exponential backoff with jitter.
-#[derive(Debug)]
-struct Backoff {
-    min: Duration,
-    max: Duration,
-    next: Duration,
-    random: RandomState,
-    count: u64,
-}
-
-impl Backoff {
-    fn new(limits: &Limits) -> Self {
-        let (min, max) = (limits.backoff_min, limits.backoff_max);
-        Self { min, max, next: min, random: RandomState::new(), count: 0 }
-    }
-
-    fn reset(&mut self) {
-        self.next = self.min;
-    }
-
-    /// Returns 50 to 100% of the current delay, so that nodes that failed together do not retry together.
-    fn pause(&mut self) -> Duration {
-        let most = self.next;
-        self.next = most.saturating_mul(2).min(self.max);
-        self.count += 1;
-        let share = (self.random.hash_one(self.count) % 1024) as u32;
-        most / 2 + most / 2 * share / 1024
-    }
+/// Returns endless delays. Each is 50 to 100% of a time that doubles, so that nodes that failed together do not retry together.
+fn backoff(limits: &Limits) -> ExponentialBackoff {
+    // The jitter adds up to the delay itself.
+    ExponentialBuilder::new()
+        .with_min_delay(limits.backoff_min / 2)
+        .with_max_delay(limits.backoff_max / 2)
+        .with_jitter()
+        .without_max_times()
+        .build()
 }
 
 #[cfg(test)]
@@ -320,17 +296,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backoff_doubles_to_the_limit_and_resets() {
+    fn backoff_doubles_to_the_limit() {
         let limits = Limits::default();
-        let mut backoff = Backoff::new(&limits);
+        let mut delays = backoff(&limits);
         let mut most = limits.backoff_min;
         for _ in 0..20 {
-            let pause = backoff.pause();
+            let pause = delays.next().unwrap();
             assert!(pause >= most / 2 && pause <= most, "{pause:?} of {most:?}");
             most = (most * 2).min(limits.backoff_max);
         }
         assert_eq!(most, limits.backoff_max);
-        backoff.reset();
-        assert!(backoff.pause() <= limits.backoff_min);
     }
 }

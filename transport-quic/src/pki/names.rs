@@ -62,7 +62,7 @@ pub fn node_name(cluster: ClusterId, node: NodeId) -> String {
 ///
 /// # Errors
 /// If the certificate can't be read, or its names are not exactly one node's name.
-pub fn node_of(certificate: &CertificateDer<'_>) -> Result<(ClusterId, NodeId), NameError> {
+pub(crate) fn node_of(certificate: &CertificateDer<'_>) -> Result<(ClusterId, NodeId), NameError> {
     let unreadable = |err: webpki::Error| NameError::Unreadable(crate::pki::advice::explain(&err));
     let certificate = webpki::EndEntityCert::try_from(certificate).map_err(unreadable)?;
     let mut names = certificate.valid_dns_names();

@@ -11,23 +11,13 @@ mod progress;
 pub(super) mod recover;
 pub(super) mod restore;
 
-use std::{
-    fs::{self, File},
-    io::Write as _,
-    path::Path,
-};
+use std::path::Path;
+
+use quorate::settings::replace_file;
 
 use crate::{Result, failure::Context as _};
 
 /// Writes a text file atomically and durably.
 pub(crate) fn write_file(path: &Path, text: &str) -> Result {
-    let new = path.with_extension("new");
-    let write = || {
-        let mut file = File::create(&new)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&new, path)?;
-        File::open(path.parent().unwrap_or(path))?.sync_all()
-    };
-    write().context(format_args!("can't write {}", path.display()))
+    replace_file(path, text.as_bytes()).context(format_args!("can't write {}", path.display()))
 }

@@ -9,11 +9,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate::members::{Record, addresses};
+use quorate::{
+    members::{Record, addresses},
+    settings::replace_file,
+};
 use quorate_coord_api::support::input;
 use quorate_transport_quic::{ClusterId, PeerAddress};
 use serde::{Deserialize, Serialize};
-use tokio::io::AsyncWriteExt as _;
+use tokio::task::spawn_blocking;
 use tracing::warn;
 
 use crate::{Member, text_file};
@@ -80,12 +83,10 @@ impl Book {
         let cluster = ClusterId(self.cluster).to_string();
         let file = File { format: FORMAT, cluster, members: members.iter().map(entry).collect() };
         let text = toml::to_string(&file).map_err(io::Error::other)?;
-        let new = self.path.with_extension("new");
-        let mut file = tokio::fs::File::create(&new).await?;
-        file.write_all(b"# Written by the node, for itself: where the members were last.\n").await?;
-        file.write_all(text.as_bytes()).await?;
-        file.sync_all().await?;
-        tokio::fs::rename(&new, &self.path).await
+        let text = format!("# Written by the node, for itself: where the members were last.\n{text}");
+
+        let path = self.path.clone();
+        spawn_blocking(move || replace_file(&path, text.as_bytes())).await?
     }
 }
 

@@ -1,4 +1,4 @@
-//! The metrics of a node's problems and backups. `docs/metrics.md` lists them.
+//! The metrics of a node's problems, backups and application. `docs/metrics.md` lists them.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,13 +13,20 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// How long the age of the backups waits for the schedule to find an existing one.
 const SEARCH_TIME: Duration = Duration::from_secs(5);
 
-/// One gauge for each kind. A node that has stopped has that one problem, for as long as its process serves the metrics.
-struct Problems([(ProblemKind, Gauge); ProblemKind::ALL.len()]);
+/// The number of problems. A node that has stopped has that one problem, for as long as its process serves the metrics.
+struct Problems {
+    of_kind: [(ProblemKind, Gauge); ProblemKind::ALL.len()],
+    /// Only an application has this one.
+    total: Option<Gauge>,
+}
 
 impl Problems {
     fn set(&self, kinds: &[ProblemKind]) {
-        for (kind, gauge) in &self.0 {
+        for (kind, gauge) in &self.of_kind {
             gauge.set(kinds.iter().filter(|other| *other == kind).count() as f64);
+        }
+        if let Some(total) = &self.total {
+            total.set(kinds.len() as f64);
         }
     }
 }
@@ -41,12 +48,19 @@ impl Operations {
         describe_gauge!("quorate_problems", "Problems of each kind in this node's status.");
         let of_kind =
             |kind| (kind, gauge!("quorate_problems", "node" => node.clone(), "kind" => format!("{kind:?}")));
-        let problems = Problems(ProblemKind::ALL.map(of_kind));
+        let total = self.application().map(|_| {
+            describe_gauge!("quorate_app_problems", "Problems in this node's status.");
+            gauge!("quorate_app_problems", "node" => node.clone())
+        });
+        let problems = Problems { of_kind: ProblemKind::ALL.map(of_kind), total };
         let set = |name: &'static str, value: f64| gauge!(name, "node" => node.clone()).set(value);
 
         let (began, began_at) = (Instant::now(), SystemTime::now());
         loop {
             problems.set(&Vec::from_iter(self.health.problems().await.iter().map(|problem| problem.kind)));
+            if let Some(application) = self.application() {
+                application.set_gauges();
+            }
 
             // An age of zero before the directory is read would clear alerts at every restart. The wait is limited, so
             // that a node with no leader or with a hung mount still raises them.

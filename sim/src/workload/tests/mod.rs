@@ -1,5 +1,6 @@
 //! Tests of sessions and of the linearizability checkers.
 
 mod brute;
+mod by_log;
 mod histories;
 mod sessions;
