@@ -495,6 +495,7 @@ fn repairs(facts: &Facts, found: &mut Found) {
 }
 
 fn backups(facts: &Facts, found: &mut Found) {
+    let is_sound = |diagnosis: &Diagnosis| diagnosis.problems.iter().all(|problem| problem.kind != "Backup");
     let expects_archive = diagnosed(facts).any(|(_, diagnosis)| diagnosis.has_archive);
     for (node, diagnosis) in diagnosed(facts) {
         if expects_archive && !diagnosis.has_archive {
@@ -502,13 +503,15 @@ fn backups(facts: &Facts, found: &mut Found) {
             found.problem("archive", what, "Give all nodes the same --archive.");
         }
 
-        let is_sound = diagnosis.problems.iter().all(|problem| problem.kind != "Backup");
-        if is_sound && diagnosis.has_backups {
+        if is_sound(diagnosis) && diagnosis.has_backups {
             found.ok("backup", format!("the backups of {} are on schedule", describe(node)));
         }
-        if is_sound && diagnosis.has_archive {
-            found.ok("archive", format!("the archive of {} is up to date", describe(node)));
-        }
+    }
+
+    // The nodes share one archive, and a follower may hear of its outage minutes later.
+    if expects_archive && diagnosed(facts).all(|(_, diagnosis)| diagnosis.has_archive && is_sound(diagnosis))
+    {
+        found.ok("archive", "no node reports a problem with the archive".to_owned());
     }
 }
 
@@ -643,6 +646,18 @@ mod tests {
         };
         assert_eq!(with(2), [(Level::Problem, "archive")]);
         assert_eq!(with(3), []);
+    }
+
+    #[test]
+    fn the_archive_is_not_called_sound_while_any_node_reports_it() {
+        let mut facts = healthy();
+        facts.nodes.iter_mut().for_each(|node| diagnosis(node).has_archive = true);
+        let is_ok = |facts: &Facts| of(facts).iter().any(|it| it.level == Level::Ok && it.check == "archive");
+        assert!(is_ok(&facts));
+
+        let problem = ListedProblem { kind: "Backup".into(), ..ListedProblem::default() };
+        diagnosis(&mut facts.nodes[0]).problems.push(problem);
+        assert!(!is_ok(&facts));
     }
 
     #[test]
