@@ -109,7 +109,9 @@ impl Variables {
         self.check_unknown()?;
         for (name, needed) in NEEDS {
             if self.has(name) && !self.has(needed) {
-                return Err(format!("{PREFIX}{name} needs {PREFIX}{needed}"));
+                return Err(format!(
+                    "{PREFIX}{name} needs {PREFIX}{needed}: set that too, or remove {PREFIX}{name}"
+                ));
             }
         }
         if dir.is_none() {

@@ -408,6 +408,11 @@ fn done(target: &Target, origin: &Origin, revision: i64, bump: u64) -> String {
         ));
         text.push_str(&format!("- each node needs a certificate for cluster {cluster}\n"));
     }
+    if matches!(origin, Origin::Archive(_)) {
+        text.push_str(
+            "- to go on archiving, start it with --archive and the key; otherwise unset the key's variable\n",
+        );
+    }
     if !target.is_manual {
         let (flag, path) = target.file.as_deref().map_or(("data", target.data()), |file| ("config", file));
         text.push_str(&format!(

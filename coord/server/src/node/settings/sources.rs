@@ -185,7 +185,8 @@ impl Sources {
             let setting = Setting::of(field);
             let name = source.name(setting);
             if let Some(missing) = setting.needs.iter().find(|needed| !self.has(needed)) {
-                return Err(source.error(format!("{name} needs {}", source.name(Setting::of(missing)))));
+                let missing = source.name(Setting::of(missing));
+                return Err(source.error(format!("{name} needs {missing}: set that too, or remove {name}")));
             }
             if let Some((other, value)) = setting.excludes.iter().find_map(|it| self.values.get_key_value(it))
             {
