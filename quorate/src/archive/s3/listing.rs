@@ -36,7 +36,7 @@ fn retain(xml: &str, element: &str, field: &str, is_accepted: fn(&str) -> bool) 
 }
 
 /// Returns what is before, inside and after the first `element`.
-fn split_at<'a>(xml: &'a str, element: &str) -> Option<(&'a str, &'a str, &'a str)> {
+pub(super) fn split_at<'a>(xml: &'a str, element: &str) -> Option<(&'a str, &'a str, &'a str)> {
     let (before, rest) = xml.split_once(&format!("<{element}>"))?;
     let (inner, after) = rest.split_once(&format!("</{element}>"))?;
     Some((before, inner, after))

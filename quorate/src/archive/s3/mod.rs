@@ -27,11 +27,13 @@ use object_store::{
     list::{PaginatedListOptions, PaginatedListStore as _},
     path::Path,
 };
+use quick_xml::escape::unescape;
 use quorate_runtime_tokio::BoxFuture;
 
 use super::{Bucket, Extent, Listed};
 use credentials::Credentials;
 use http::{Doublings, Http};
+use listing::split_at;
 
 pub(super) use settings::Settings;
 
@@ -188,5 +190,15 @@ fn explain(error: &dyn StdError) -> String {
         text = format!("{advice}: {text}");
     }
 
-    text.split_whitespace().collect::<Vec<_>>().join(" ")
+    without_xml(&text).split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Replaces a service's error document with its code and its message.
+fn without_xml(text: &str) -> String {
+    let Some((before, error, after)) = split_at(text, "Error") else { return text.to_owned() };
+    let before = before.split("<?xml").next().unwrap_or_default();
+
+    let fields = ["Code", "Message"].into_iter().filter_map(|field| Some(split_at(error, field)?.1));
+    let fields = Vec::from_iter(fields.map(|field| unescape(field).unwrap_or(field.into())));
+    format!("{before}{}{after}", fields.join(": "))
 }

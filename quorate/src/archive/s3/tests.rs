@@ -261,3 +261,10 @@ async fn the_usual_settings_work() {
     let services = home_with(&[("config", "[default]\nservices = local\n")]);
     assert!(settings("s3://b/p", &KEYS, Some(&services)).err().unwrap().contains("?endpoint="));
 }
+
+#[test]
+fn an_error_document_is_reduced_to_its_code_and_message() {
+    let text = "403: <?xml version=\"1.0\"?>\n<Error><Code>AccessDenied</Code><Message>a &amp; b</Message><HostId>x</HostId></Error>";
+    assert_eq!(super::without_xml(text), "403: AccessDenied: a & b");
+    assert_eq!(super::without_xml("<html>"), "<html>");
+}
