@@ -6,6 +6,7 @@ use std::{
 };
 
 use super::{
+    fork::Overlap,
     names::{BackupId, Name, SegmentName},
     objects::Found,
 };
@@ -20,6 +21,10 @@ pub(super) struct Catalog {
     pub(super) parts: BTreeMap<(BackupId, u64), u64>,
     /// With their sizes, by first index. Those of two leaders may overlap.
     pub(super) segments: BTreeMap<SegmentName, u64>,
+    /// The overlaps that have turned out to be forks. Their segments are excluded.
+    pub(super) forks: Vec<Overlap>,
+    /// The highest index of an object that is [excluded](Catalog::exclude).
+    last_excluded: Option<u64>,
 }
 
 /// A complete full backup, and the segments that continue it without a gap.
@@ -52,11 +57,39 @@ impl Catalog {
         };
     }
 
+    /// Leaves out an object that is of no use. The archive does not seem to end earlier for that.
+    pub(super) fn exclude(&mut self, name: Name) {
+        self.last_excluded = self.last_excluded.max(Some(name.index()));
+        match name {
+            Name::Segment(segment) => self.segments.remove(&segment),
+            Name::Part(id, number) => self.parts.remove(&(id, number)),
+            Name::Manifest(id, _) => self.manifests.remove(&id),
+        };
+    }
+
     /// Returns it without the segments that are truncated.
     pub(super) fn intact(&self) -> Self {
         let mut intact = self.clone();
-        intact.segments.retain(|name, bytes| !name.is_truncated(*bytes));
+        let truncated = self.segments.iter().filter(|(name, bytes)| name.is_truncated(**bytes));
+        truncated.for_each(|(name, _)| intact.exclude(Name::Segment(*name)));
         intact
+    }
+
+    /// Includes the segments of known forks, because one that is listed later may contradict them too.
+    pub(super) fn overlaps(&self) -> Vec<Overlap> {
+        let mut segments = BTreeSet::from_iter(self.forks.iter().flat_map(|fork| fork.0));
+        segments.extend(self.segments.keys());
+        Overlap::among(&Vec::from_iter(segments))
+    }
+
+    pub(super) fn add_fork(&mut self, fork: Overlap) {
+        self.forks.push(fork);
+        fork.0.into_iter().for_each(|segment| self.exclude(Name::Segment(segment)));
+    }
+
+    /// Returns the name of the manifest of a full backup.
+    pub(super) fn manifest(&self, id: BackupId) -> Name {
+        Name::Manifest(id, self.manifests.get(&id).copied().unwrap_or_default())
     }
 
     /// Returns the first part that the full backup `id` lacks.
@@ -67,9 +100,10 @@ impl Catalog {
             .map(|number| Name::Part(id, number))
     }
 
-    /// Returns the complete full backups, oldest first.
+    /// Returns the complete full backups that are in no fork, oldest first.
     pub(super) fn backups(&self) -> impl DoubleEndedIterator<Item = BackupId> {
-        self.manifests.keys().copied().filter(|id| self.missing_part(*id).is_none())
+        let is_forked = |id: &BackupId| self.forks.iter().any(|fork| fork.indexes().contains(&id.index));
+        self.manifests.keys().copied().filter(move |id| self.missing_part(*id).is_none() && !is_forked(id))
     }
 
     pub(super) fn bytes_of(&self, id: BackupId) -> u64 {
@@ -79,7 +113,7 @@ impl Catalog {
     /// Returns the highest index that any segment or manifest has.
     pub(super) fn last_index(&self) -> Option<u64> {
         let of_backups = self.manifests.keys().map(|id| id.index);
-        self.segments.keys().map(|segment| segment.last).chain(of_backups).max()
+        self.segments.keys().map(|segment| segment.last).chain(of_backups).chain(self.last_excluded).max()
     }
 
     /// Returns segments with the entries after `index`, up to the first gap. Each adds at least one entry.

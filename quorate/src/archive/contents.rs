@@ -33,7 +33,8 @@ pub struct FullBackup {
     pub stored_bytes: u64,
     /// What was wrong with those that were tried before it.
     pub passed_over: Vec<String>,
-    parts: Download,
+    pub(super) manifest: Manifest,
+    pub(super) parts: Download,
     /// What is left of the current part.
     part: Bytes,
     damage: Arc<OnceLock<String>>,
@@ -55,10 +56,28 @@ impl FullBackup {
             time: system_time(id.time),
             stored_bytes: catalog.bytes_of(id),
             passed_over: Vec::new(),
+            manifest,
             parts: client.download((0..parts).map(|number| (Name::Part(id, number), size_of(number)))),
             part: Bytes::new(),
             damage: Arc::default(),
         })
+    }
+
+    /// Fails if a copy of the cluster has uploaded it. The segment that has its last entry, or follows that, shows it.
+    pub(super) fn check_against(&self, catalog: &Catalog, id: BackupId) -> Result<(), ReadError> {
+        let client = &self.parts.client;
+        let has_entry = |name: &&SegmentName| (name.first - 1..=name.last).contains(&id.index);
+
+        for name in catalog.segments.keys().filter(has_entry) {
+            match client.read_segment(*name) {
+                Ok(segment) if self.manifest.contradicts(id.index, &segment) => {
+                    return Err(client.foreign(catalog.manifest(id)));
+                }
+                Ok(_) | Err(ReadError::Unusable(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Returns the cell that records the first read error. The state machine may replace that error with its own.
@@ -133,7 +152,8 @@ impl Segments {
             has_other_entry || has_other_term
         });
         if is_foreign {
-            return Err(self.objects.client.forked(Name::Segment(name)));
+            let why = self.objects.client.foreign(Name::Segment(name));
+            return Err(Error::Backup(format!("{why}. The log can be read up to index {}", self.last)));
         }
 
         self.last = name.last;

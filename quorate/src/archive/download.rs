@@ -15,6 +15,7 @@ use tokio::{
 
 use super::{
     Extent, Segment,
+    fork::Overlap,
     names::{Kind, Name, SegmentName},
     objects::{Found, Objects, ReadError},
 };
@@ -45,21 +46,17 @@ impl Client {
     }
 
     pub(super) fn fetch(&self, name: Name) -> Task<Result<Bytes, ReadError>> {
-        let objects = self.objects.clone();
-        let cluster = self.cluster;
+        let Self { objects, cluster, threads } = self.clone();
+        threads.spawn(async move { retry(|| objects.get(cluster, name)).await })
+    }
 
-        self.threads.spawn(async move {
-            let mut pauses = RETRY_PAUSES.into_iter();
-            loop {
-                let result = objects.get(cluster, name).await;
-                let is_transient = matches!(result, Err(ReadError::Unavailable(_)));
+    pub(super) fn read_segment(&self, name: SegmentName) -> Result<Segment, ReadError> {
+        self.decode_segment(name, self.fetch(Name::Segment(name)).wait()??, 0)
+    }
 
-                match pauses.next() {
-                    Some(pause) if is_transient => sleep(pause).await,
-                    _ => return result,
-                }
-            }
-        })
+    pub(super) fn is_fork(&self, overlap: Overlap) -> Result<bool, ReadError> {
+        let Self { objects, cluster, threads } = self.clone();
+        threads.spawn(async move { retry(|| overlap.is_fork(&objects, cluster)).await }).wait()?
     }
 
     /// Prepares the download of `objects`, each of which is a name and a size.
@@ -77,13 +74,23 @@ impl Client {
             .map_err(|why| self.objects.damaged(self.cluster, Name::Segment(name), &why))
     }
 
-    pub(super) fn forked(&self, name: Name) -> Error {
-        Error::Backup(format!(
-            "{} does not continue the objects before it. Two copies of one cluster have written to this archive; \
-             choose an earlier moment",
+    /// Says that an object contradicts the segments.
+    pub(super) fn foreign(&self, name: Name) -> ReadError {
+        ReadError::Unusable(format!(
+            "{} does not continue the objects before it, because two copies of one cluster have written to this archive",
             self.objects.describe(self.cluster, name)
         ))
     }
+}
+
+async fn retry<T, F: Future<Output = Result<T, ReadError>>>(attempt: impl Fn() -> F) -> Result<T, ReadError> {
+    for pause in RETRY_PAUSES {
+        match attempt().await {
+            Err(ReadError::Unavailable(_)) => sleep(pause).await,
+            result => return result,
+        }
+    }
+    attempt().await
 }
 
 /// Returns objects in order, and downloads the next ones meanwhile.

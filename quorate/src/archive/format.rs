@@ -83,6 +83,9 @@ pub(super) struct Manifest {
     /// Whether it is the state of a [`Node`](crate::Node), and not the server's.
     #[prost(bool, tag = "3")]
     pub(super) is_application: bool,
+    /// That last entry, if the uploader still had it.
+    #[prost(message, optional, tag = "4")]
+    last_entry: Option<Fingerprint>,
 }
 
 impl Segment {
@@ -112,6 +115,23 @@ impl Segment {
 
         let run = self.runs.iter().find(|run| run.last().0 >= index)?;
         run.iter().find(|entry| entry.id.index.0 == index).map(Fingerprint::of)
+    }
+
+    /// Returns whether the two have different entries at any index.
+    pub(super) fn contradicts(&self, other: &Self) -> bool {
+        let [start, other_start] = [self, other].map(|it| it.fingerprints().next().map(|(index, _)| index));
+        let is_before = |(index, _): &(u64, Fingerprint)| Some(*index) < start.max(other_start);
+
+        let mut pairs =
+            self.fingerprints().skip_while(is_before).zip(other.fingerprints().skip_while(is_before));
+        pairs.any(|(own, others)| own != others)
+    }
+
+    /// Returns all that it has, with their consecutive indexes.
+    fn fingerprints(&self) -> impl Iterator<Item = (u64, Fingerprint)> {
+        let previous = self.runs.first().map(|run| run.first().0 - 1).zip(self.previous);
+        let entries = self.runs.iter().flatten().map(|entry| (entry.id.index.0, Fingerprint::of(entry)));
+        previous.into_iter().chain(entries)
     }
 
     /// Drops the entries before `first`.
@@ -169,8 +189,16 @@ impl Fingerprint {
 }
 
 impl Manifest {
-    pub(super) fn new(snapshot: &Snapshot, is_application: bool) -> Self {
-        Self { term: snapshot.last.term.0, membership: snapshot.membership.encode().into(), is_application }
+    pub(super) fn new(snapshot: &Snapshot, is_application: bool, last_entry: Option<Fingerprint>) -> Self {
+        let membership = snapshot.membership.encode().into();
+        Self { term: snapshot.last.term.0, membership, is_application, last_entry }
+    }
+
+    /// Returns whether `segment` has another entry than this full backup, which is of `index`.
+    pub(super) fn contradicts(&self, index: u64, segment: &Segment) -> bool {
+        let differs =
+            |entry: Fingerprint| entry.term != self.term || self.last_entry.is_some_and(|own| own != entry);
+        segment.fingerprint_at(index).is_some_and(differs)
     }
 
     pub(super) fn snapshot(&self, index: u64) -> Result<Snapshot, String> {

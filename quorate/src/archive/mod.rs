@@ -27,9 +27,10 @@
 // | `cipher`, `keys` | Encrypt them |
 // | `names`, `format`, `objects` | Name, encode and transfer them |
 // | `catalog` | Finds in the names what can be restored |
+// | `fork` | Finds where two copies of a cluster have written different entries |
 // | `inventory` | Says what a cluster's archive should hold |
 // | `upload` | Writes the archive of a running node |
-// | `reader`, `moments`, `contents`, `download`, `verify` | Read an archive |
+// | `reader`, `moments`, `contents`, `download`, `scan`, `verify` | Read an archive |
 mod bucket;
 mod catalog;
 mod cipher;
@@ -37,6 +38,7 @@ mod contents;
 #[cfg(feature = "archive")]
 mod directory;
 mod download;
+mod fork;
 mod format;
 mod inventory;
 #[cfg(feature = "archive")]
@@ -49,6 +51,7 @@ mod objects;
 mod reader;
 #[cfg(feature = "archive")]
 mod s3;
+mod scan;
 mod settings;
 #[cfg(all(test, feature = "testing"))]
 mod tests;
@@ -83,6 +86,7 @@ pub use {
     format::Segment,
     moments::Moment,
     reader::Reader,
+    scan::Scan,
     settings::{KEY_VARIABLE, Settings, is_key, is_url},
 };
 

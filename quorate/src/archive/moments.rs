@@ -6,7 +6,7 @@ use super::{
     Reader, Segment,
     catalog::Chain,
     format::TOLERANCE,
-    names::{Name, SegmentName, micros, show},
+    names::{SegmentName, micros, show},
 };
 use crate::error::{Error, Result};
 
@@ -78,10 +78,17 @@ impl Reader {
     fn index_in(&self, chains: &[Chain], time: u64, unreadable: &mut Option<SegmentName>) -> Result<u64> {
         // The archive cannot tell whether anything happened after its last segment.
         let reaches = |chain: &&Chain| chain.segments.iter().any(|segment| segment.time >= time);
+        let is_after_end = chains.last().is_some_and(|chain| chain.last_time() < time);
+        let why = if is_after_end {
+            ", because it is after the last entry. To restore all, choose no time"
+        } else {
+            ""
+        };
+
         let mut chains = chains.iter().filter(|chain| chain.backup.time <= time).filter(reaches);
         let chain = chains
             .next_back()
-            .ok_or_else(|| self.uncovered(&format!("{} cannot be restored", show(time))))?;
+            .ok_or_else(|| self.uncovered(&format!("{} cannot be restored{why}", show(time))))?;
 
         // If no segment is later than `time`, one ends exactly then.
         let first_later = chain.segments.iter().position(|segment| segment.time > time);
@@ -99,7 +106,7 @@ impl Reader {
             )));
         }
 
-        let mut read = |name| self.read_segment(name).inspect_err(|_| *unreadable = Some(name));
+        let mut read = |name| Ok(self.client.read_segment(name).inspect_err(|_| *unreadable = Some(name))?);
         Self::index_within(&read(later[0])?, earlier, chain.backup.index, time, &mut read)
     }
 
@@ -150,10 +157,5 @@ impl Reader {
              before then. Choose an index, such as {index} for the state before them, or another time",
             show(time),
         )))
-    }
-
-    fn read_segment(&self, name: SegmentName) -> Result<Segment> {
-        let contents = self.client.fetch(Name::Segment(name)).wait()??;
-        Ok(self.client.decode_segment(name, contents, 0)?)
     }
 }

@@ -5,6 +5,7 @@
 //! | `CLUSTER/log/LAST-FIRST-TIME-KEY-BYTES` | A segment: the entries `FIRST` to `LAST`, which were committed by `TIME` |
 //! | `CLUSTER/parts/INDEX-TIME-NODE-KEY/N` | Part `N`, from 0, of the state at `INDEX`, which `NODE` had by `TIME` |
 //! | `CLUSTER/full/INDEX-TIME-NODE-KEY-PARTS` | The manifest that completes such a full backup |
+//! | `CLUSTER/writer` | The marker of the leader that has last begun to upload. Only this object is ever replaced |
 //!
 //! The cluster and the key's id are hexadecimal, and times are µs since the Unix epoch. The first number has 20 digits,
 //! so that a listing can begin at an index. With `BYTES`, a listing shows a truncated segment. Format 1 lacks that.
@@ -165,6 +166,10 @@ impl Kind {
 
 pub(super) fn cluster_folder(cluster: u64) -> String {
     format!("{cluster:016x}")
+}
+
+pub(super) fn marker(cluster: u64) -> String {
+    format!("{}/writer", cluster_folder(cluster))
 }
 
 pub(super) fn parts_folder(cluster: u64, id: BackupId) -> String {

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use tokio::task::spawn_blocking;
 
 use super::{
-    Bucket, Cipher, Extent,
-    names::{self, BackupId, Kind, Name},
+    Bucket, Cipher, Extent, Segment,
+    names::{self, BackupId, Kind, Name, SegmentName},
 };
 use crate::{legacy, settings::escape::escape};
 
@@ -145,15 +145,34 @@ impl Objects {
     }
 
     /// Returns the encrypted object whose contents are `pieces`.
-    pub(super) async fn seal(
-        &self,
-        cluster: u64,
-        name: Name,
-        mut pieces: Vec<Bytes>,
-    ) -> Result<Bytes, String> {
-        pieces.insert(0, format!("{MAGIC}{}\n", name.label(cluster)).into());
+    pub(super) async fn seal(&self, cluster: u64, name: Name, pieces: Vec<Bytes>) -> Result<Bytes, String> {
+        self.encrypt(&name.label(cluster), pieces).await
+    }
+
+    async fn encrypt(&self, label: &str, mut pieces: Vec<Bytes>) -> Result<Bytes, String> {
+        pieces.insert(0, format!("{MAGIC}{label}\n").into());
         let object = self.compute(move |cipher| cipher.encrypt(&pieces)).await?;
         object.map(Bytes::from).map_err(|why| format!("can't encrypt an object: {why}"))
+    }
+
+    /// Replaces the [marker](names::marker), and returns the object. Encryption is random, so no two are equal.
+    pub(super) async fn put_marker(
+        &self,
+        cluster: u64,
+        text: String,
+        failures: u32,
+    ) -> Result<Bytes, String> {
+        let name = names::marker(cluster);
+        let object = self.encrypt(&name, vec![text.into()]).await?;
+
+        let stored = self.bucket.put(&name, object.clone(), failures.min(MAX_DOUBLINGS));
+        stored.await.map_err(|why| self.failed("write to", &why))?;
+        Ok(object)
+    }
+
+    /// Returns the marker as it is stored.
+    pub(super) async fn get_marker(&self, cluster: u64) -> Result<Option<Bytes>, String> {
+        self.bucket.get(&names::marker(cluster)).await.map_err(|why| self.failed("read from", &why))
     }
 
     /// Stores what [`Objects::seal`] has returned, after this many `failures` to do so.
@@ -200,6 +219,11 @@ impl Objects {
             Some(contents) => Ok(plaintext.slice_ref(contents)),
             None => Err(self.damaged(cluster, name, "it has the contents of another object")),
         }
+    }
+
+    pub(super) async fn get_segment(&self, cluster: u64, name: SegmentName) -> Result<Segment, ReadError> {
+        let contents = self.get(cluster, Name::Segment(name)).await?;
+        Segment::decode(name, contents, 0).map_err(|why| self.damaged(cluster, Name::Segment(name), &why))
     }
 
     pub(super) fn damaged(&self, cluster: u64, name: Name, why: &str) -> ReadError {

@@ -1,8 +1,7 @@
 //! [`Reader`]: lists one cluster's archive, and chooses the objects that restore a moment. Its calls block.
 
 use std::{
-    fmt, iter,
-    ops::RangeInclusive,
+    fmt,
     sync::{Arc, Mutex, PoisonError},
     time::SystemTime,
 };
@@ -10,10 +9,10 @@ use std::{
 use tracing::warn;
 
 use super::{
-    Archive, FullBackup, Moment, Range, Segment, Segments,
+    Archive, FullBackup, Moment, Range, Segments,
     catalog::{Catalog, Chain},
     download::{Client, Threads},
-    names::{Kind, cluster_folder, micros, system_time},
+    names::{Kind, Name, cluster_folder, system_time},
 };
 use crate::{
     error::{Error, Result},
@@ -25,6 +24,8 @@ pub struct Reader {
     pub(super) client: Client,
     /// Most restores need only the segments after the newest full backup, so earlier ones are listed on demand.
     catalog: Mutex<Arc<Catalog>>,
+    /// The objects that a verification has found to be of no use.
+    pub(super) unusable: Vec<Name>,
 }
 
 impl Reader {
@@ -69,7 +70,12 @@ impl Reader {
         readers.sort_by_cached_key(|reader| reader.listed().chains().last().map(Chain::last_time));
 
         let location = objects.location();
+        let folder = location.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+        let is_of_cluster = u64::from_str_radix(folder, 16).is_ok_and(|id| cluster_folder(id) == folder);
         match &archive.cluster {
+            _ if readers.is_empty() && is_of_cluster => Err(Error::Backup(format!(
+                "{location} holds no archive, but is named like a cluster's folder in one. Give the location above it"
+            ))),
             _ if readers.is_empty() => Err(Error::Backup(format!(
                 "{location} holds no archive. Give the location that the nodes were given"
             ))),
@@ -95,7 +101,8 @@ impl Reader {
         let newest = catalog.backups().next_back().or_else(|| catalog.manifests.keys().next().copied());
         catalog.listed_from = newest.map_or(0, |id| id.index);
         catalog.extend(client.list(Kind::Segments, catalog.listed_from)?);
-        Ok(Self { client, catalog: Mutex::new(Arc::new(catalog)) })
+        exclude_forks(&client, &mut catalog, u64::MAX)?;
+        Ok(Self { client, catalog: Mutex::new(Arc::new(catalog)), unusable: Vec::new() })
     }
 
     /// Returns what has been listed so far.
@@ -111,14 +118,16 @@ impl Reader {
             // Later uploads are left out, so that the end stays where it was.
             let earlier =
                 self.client.list(Kind::Segments, index)?.into_iter().filter(|it| it.name.index() < known);
-            let catalog = Arc::make_mut(&mut catalog);
-            catalog.extend(earlier);
-            catalog.listed_from = index;
+            let mut extended = Catalog::clone(&catalog);
+            extended.extend(earlier);
+            extended.listed_from = index;
+            exclude_forks(&self.client, &mut extended, known)?;
 
             // Pruning begins with the manifests, so what it has taken meanwhile is no gap.
             let left = self.client.list(Kind::Manifests, 0)?;
             let oldest_left = left.iter().map(|it| it.name.index()).min().unwrap_or_default().min(known);
-            catalog.manifests.retain(|id, _| id.index >= oldest_left);
+            extended.manifests.retain(|id, _| id.index >= oldest_left);
+            *catalog = Arc::new(extended);
         }
         Ok(catalog.clone())
     }
@@ -143,7 +152,7 @@ impl Reader {
         self.client.cluster
     }
 
-    /// Returns what can be restored.
+    /// Returns what can be restored, without the objects that a verification has found fault with.
     ///
     /// # Errors
     /// If the archive cannot be listed.
@@ -155,7 +164,10 @@ impl Reader {
             first_time: system_time(chain.backup.time),
             last_time: system_time(chain.last_time()),
         };
-        Ok(self.whole()?.intact().chains().iter().map(range_of).collect())
+
+        let mut catalog = self.whole()?.intact();
+        self.unusable.iter().for_each(|name| catalog.exclude(*name));
+        Ok(catalog.chains().iter().map(range_of).collect())
     }
 
     /// Returns the size of the full backups, and of the log since the oldest.
@@ -194,9 +206,13 @@ impl Reader {
         let missing = catalog.manifests.keys().find_map(|id| catalog.missing_part(*id));
         let missing = missing
             .map(|part| format!(" {} is missing.", self.client.objects.describe(self.cluster(), part)));
+        let fork = catalog.forks.iter().min();
+        let fork = fork.map(|fork| format!(" {}.", fork.describe(&self.client.objects, self.cluster())));
+
         Error::Backup(format!(
-            "{what}.{} {} has {}",
+            "{what}.{}{} {} has {}",
             missing.unwrap_or_default(),
+            fork.unwrap_or_default(),
             self.client.objects.location(),
             self.describe()
         ))
@@ -231,10 +247,12 @@ impl Reader {
 
         let mut passed_over = Vec::new();
         for id in candidates {
-            let why = match FullBackup::open(&self.client, &self.listed(), id) {
+            let catalog = self.catalog_from(id.index)?;
+            let opened = FullBackup::open(&self.client, &catalog, id);
+
+            let why = match opened.and_then(|backup| backup.check_against(&catalog, id).map(|()| backup)) {
                 Ok(mut backup) => {
-                    let chain =
-                        Chain { backup: id, segments: self.catalog_from(id.index)?.segments_after(id.index) };
+                    let chain = Chain { backup: id, segments: catalog.segments_after(id.index) };
                     if index.is_some_and(|index| !chain.contains(index)) {
                         break;
                     }
@@ -258,29 +276,6 @@ impl Reader {
         })
     }
 
-    /// Returns all entries from about `time` on, even those after a gap, and the indexes that are missing.
-    ///
-    /// # Errors
-    /// If the archive cannot be listed.
-    pub fn segments_since(
-        &self,
-        time: SystemTime,
-    ) -> Result<(impl Iterator<Item = Result<Segment>>, Vec<RangeInclusive<u64>>)> {
-        let catalog = self.whole()?.intact();
-        let time = micros(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
-        let earlier = catalog.segments.keys().take_while(|segment| segment.time < time).last();
-        let oldest = catalog.backups().next().map_or(0, |id| id.index);
-        let start = earlier.map_or(oldest, |segment| segment.last.max(oldest));
-
-        // Reading resumes after each gap. The gaps are returned separately, and so are no errors.
-        let gaps = catalog.gaps_after(start);
-        let starts = iter::once(start).chain(gaps.clone().into_iter().map(|gap| *gap.end()));
-        let catalog = Arc::new(catalog);
-        let segments =
-            starts.flat_map(move |index| Segments::new(&self.client, catalog.clone(), index, None));
-        Ok((segments, gaps))
-    }
-
     /// Returns the entries after `index`, which was appended in `term` if that is known.
     ///
     /// # Errors
@@ -290,6 +285,17 @@ impl Reader {
         let gap = catalog.gaps_after(index).first().map(|gap| self.lacks_entries_after(gap.start() - 1));
         Ok(Segments::new(&self.client, catalog, index, term).ending_with(gap))
     }
+}
+
+/// Compares the segments that overlap. Those that end at `compared_from` or later have been compared with each other.
+fn exclude_forks(client: &Client, catalog: &mut Catalog, compared_from: u64) -> Result<()> {
+    for overlap in catalog.overlaps() {
+        let is_new = overlap.0.iter().any(|segment| segment.last < compared_from);
+        if is_new && client.is_fork(overlap)? {
+            catalog.add_fork(overlap);
+        }
+    }
+    Ok(())
 }
 
 fn describe_all(readers: &[Reader]) -> String {

@@ -2,13 +2,33 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::Source as _;
-
-use super::{FullBackup, Reader, catalog::Catalog, format::Fingerprint, names::Name};
+use super::{
+    FullBackup, Reader,
+    catalog::Catalog,
+    format::{Fingerprint, Manifest},
+    names::{BackupId, Name},
+    objects::ReadError,
+};
 use crate::error::{Error, Result};
 
 /// How often a check begins again because the cluster has added or deleted a full backup meanwhile.
 const RESTARTS: u32 = 5;
+
+/// The objects that are of no use, and why.
+#[derive(Default)]
+struct Findings(Vec<(Name, String)>);
+
+impl Findings {
+    /// Notes what is wrong with an object, if anything. Fails if that is unknown, because the bucket does not answer.
+    fn note<T>(&mut self, name: Name, result: Result<T, ReadError>) -> Result<Option<T>> {
+        match result {
+            Ok(value) => return Ok(Some(value)),
+            Err(ReadError::Unusable(why)) => self.0.push((name, why)),
+            Err(error) => return Err(error.into()),
+        }
+        Ok(None)
+    }
+}
 
 impl Reader {
     /// Checks that no object is missing, going by the names alone.
@@ -16,7 +36,7 @@ impl Reader {
     /// # Errors
     /// The first problem.
     pub fn check_names(&mut self) -> Result<()> {
-        self.while_changing(Self::find_missing)
+        self.while_changing(|reader| reader.find_missing())
     }
 
     fn find_missing(&self) -> Result<()> {
@@ -43,19 +63,25 @@ impl Reader {
     /// Implements [`Archive::verify`](super::Archive::verify). `advance` gets the size of what has been read.
     ///
     /// # Errors
-    /// The first problem.
+    /// The first problem. It reads on after a damaged object, so that the [ranges](Reader::ranges) then leave out all.
     pub fn verify(&mut self, advance: &mut dyn FnMut(u64)) -> Result<()> {
         self.while_changing(|reader| {
-            // Gaps are checked last: an old one is permanent, and must not hide damage to what can still be restored.
             let catalog = reader.whole()?;
-            let terms = reader.verify_backups(&catalog, advance)?;
-            reader.verify_segments(&catalog, &terms, advance)?;
-            reader.find_missing()
+            let mut findings = Findings::default();
+            let manifests = reader.verify_backups(&catalog, &mut findings, advance)?;
+            reader.verify_segments(&catalog, &manifests, &mut findings, advance)?;
+            reader.unusable = findings.0.iter().map(|(name, _)| *name).collect();
+
+            // Gaps come last: an old one is permanent, and must not hide damage to what can still be restored.
+            match findings.0.into_iter().next() {
+                Some((_, why)) => Err(Error::Backup(why)),
+                None => reader.find_missing(),
+            }
         })
     }
 
     /// Repeats a `check` that has failed if the archive has changed since its listing.
-    fn while_changing(&mut self, mut check: impl FnMut(&Self) -> Result<()>) -> Result<()> {
+    fn while_changing(&mut self, mut check: impl FnMut(&mut Self) -> Result<()>) -> Result<()> {
         for _ in 0..RESTARTS {
             let Err(error) = check(self) else { return Ok(()) };
 
@@ -69,32 +95,33 @@ impl Reader {
         check(self)
     }
 
-    /// Reads every complete full backup. Returns the term of each one's last entry, by index.
-    fn verify_backups(&self, catalog: &Catalog, advance: &mut dyn FnMut(u64)) -> Result<BTreeMap<u64, u64>> {
-        let mut terms = BTreeMap::new();
-        let mut buffer = vec![0; 1 << 20];
-
+    /// Reads every complete full backup, and returns the manifests.
+    fn verify_backups(
+        &self,
+        catalog: &Catalog,
+        findings: &mut Findings,
+        advance: &mut dyn FnMut(u64),
+    ) -> Result<Vec<(BackupId, Manifest)>> {
+        let mut manifests = Vec::new();
         for id in catalog.backups() {
-            let mut backup = FullBackup::open(&self.client, catalog, id)?;
-            terms.insert(id.index, backup.snapshot.last.term.0);
+            let opened = FullBackup::open(&self.client, catalog, id);
+            let Some(mut backup) = findings.note(catalog.manifest(id), opened)? else { continue };
 
-            loop {
-                let read = backup.read(&mut buffer).map_err(|error| Error::Backup(error.to_string()))?;
-                if read == 0 {
-                    break;
-                }
-                advance(read as u64);
+            while let Some((name, bytes, contents)) = backup.parts.next() {
+                findings.note(name, contents)?;
+                advance(bytes);
             }
+            manifests.push((id, backup.manifest));
         }
-
-        Ok(terms)
+        Ok(manifests)
     }
 
     /// Reads the segments that overlap too, because a restore from a later full backup may use them.
     fn verify_segments(
         &self,
         catalog: &Catalog,
-        terms: &BTreeMap<u64, u64>,
+        manifests: &[(BackupId, Manifest)],
+        findings: &mut Findings,
         advance: &mut dyn FnMut(u64),
     ) -> Result<()> {
         // Earlier ones may be being deleted.
@@ -104,26 +131,23 @@ impl Reader {
         let mut last_entries: BTreeMap<u64, Fingerprint> = BTreeMap::new();
 
         while let Some((object @ Name::Segment(name), bytes, contents)) = download.next() {
-            let segment = self.client.decode_segment(name, contents?, bytes)?;
+            advance(bytes);
+            let decoded = contents.and_then(|contents| self.client.decode_segment(name, contents, bytes));
+            let Some(segment) = findings.note(object, decoded)? else { continue };
 
             // A segment also has the fingerprint of the entry before its first.
-            let known = name.first - 1..=name.last;
             let differs = |(index, entry): (&u64, &Fingerprint)| {
                 segment.fingerprint_at(*index).is_some_and(|it| it != *entry)
             };
-            let has_other_term = |(index, term): (&u64, &u64)| {
-                segment.fingerprint_at(*index).is_some_and(|it| it.term != *term)
-            };
-            let contradicts_segment = last_entries.range(known.clone()).any(differs);
-            let contradicts_backup = terms.range(known).any(has_other_term);
-            if contradicts_segment || contradicts_backup {
-                return Err(self.client.forked(object));
-            }
+            let is_foreign = last_entries.range(name.first - 1..=name.last).any(differs);
+            let foreign_backups = manifests.iter().filter(|(id, it)| it.contradicts(id.index, &segment));
+            let foreign =
+                foreign_backups.map(|(id, _)| catalog.manifest(*id)).chain(is_foreign.then_some(object));
+            findings.0.extend(foreign.map(|name| (name, self.client.foreign(name).to_string())));
 
             if let Some(entry) = segment.fingerprint_at(name.last) {
                 last_entries.insert(name.last, entry);
             }
-            advance(bytes);
         }
 
         Ok(())

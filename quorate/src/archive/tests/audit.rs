@@ -1,13 +1,22 @@
 //! What the audit finds, and what it costs.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
+use quorate_core::{Index, Run};
 use tokio::time::sleep;
 
-use super::{Outage, SECOND, Site};
+use super::{Brittle, Memory, Outage, Plaintext, SECOND, Site};
 use crate::{
-    archive::{Extent, Moment, Reader},
+    Builder,
+    archive::{
+        Archive, Extent, Moment, Reader,
+        names::{Name, SegmentName},
+    },
     env::Status,
+    testing::Cluster,
 };
 
 /// A check is then due every 6 s, and a full backup every 30 s.
@@ -184,6 +193,45 @@ async fn a_volume_that_returns_during_a_check_has_lost_nothing() {
             assert_eq!(status.problem, None, "{}", first.0);
         }
         assert_eq!(site.check_claims().await, 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_segment_of_a_copy_that_arrives_late_is_found() {
+    let site = Site::start_with(|archive| archive.interval(INTERVAL)).await;
+    site.write_for(20).await;
+
+    let (cluster, Name::Segment(name)) = Name::parse(&site.names("/log/")[50]).unwrap() else { panic!() };
+    let objects = &site.archive.objects;
+    let mut segment = objects.get_segment(cluster, name).await.unwrap();
+    let commands = vec!["other"; (name.first..=name.last).count()];
+    segment.runs = vec![Run::commands(segment.runs[0].term(), Index(name.first), &commands).unwrap()];
+
+    let name = Name::Segment(SegmentName { bytes: None, ..name });
+    objects
+        .put(cluster, name, objects.seal(cluster, name, segment.encode()).await.unwrap(), 0)
+        .await
+        .unwrap();
+    site.write_for(20).await;
+
+    assert_eq!(site.check_claims().await, 2);
+    for status in site.statuses().await {
+        assert!(status.problem.unwrap().contains("a copy of this cluster"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn followers_soon_report_a_directory_that_is_not_shared() {
+    let start = |builder: Builder, _| {
+        builder.archive(Archive::on(Arc::new(Memory::default()), Arc::new(Plaintext))).start(Brittle)
+    };
+    let cluster = Cluster::start_with(3, start).await.unwrap();
+    sleep(30 * SECOND).await;
+
+    let leader = cluster.leader().await;
+    for follower in [leader + 1, leader + 2] {
+        let problem = cluster.node(follower % 3).status().await.problem;
+        assert!(problem.unwrap().contains("has none of the objects"));
     }
 }
 

@@ -115,6 +115,8 @@ impl Uploader {
 
     async fn audit_log(&self, cursor: Cursor, inventory: &Inventory) -> Result<Cursor, String> {
         let page = self.segments_from(cursor.at.index, Extent::Page).await?;
+        self.record_forks(&page).await?;
+
         let at = inventory.follow(&page, cursor.at);
         if at.index > cursor.at.index {
             return Ok(Cursor { at, ..cursor });
@@ -191,7 +193,11 @@ impl Uploader {
     }
 
     /// Applies `change`, and has every node report `what` if it returns `true`.
-    async fn lose(&self, what: &str, change: &(dyn Fn(&mut Inventory) -> bool + Sync)) -> Result<(), String> {
+    pub(super) async fn lose(
+        &self,
+        what: &str,
+        change: &(dyn Fn(&mut Inventory) -> bool + Sync),
+    ) -> Result<(), String> {
         let loss = Loss { what: what.to_owned(), time: micros(self.approximate_time()) };
         self.update(&|inventory| {
             if change(inventory) {

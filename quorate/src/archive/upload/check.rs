@@ -57,13 +57,11 @@ impl Uploader {
         let uploaded_before = self.state().end.index;
         let end = self.list_end(inventory).await?;
 
-        // The comparison needs a read after the listing.
-        if self.raft.read(|_| ()).await.is_err() {
+        if self.catch_up(&end).await.is_err() {
             return Ok(());
         }
 
         self.compare_end(&end).await?;
-        self.compare_others(&end).await?;
         self.record_losses(inventory, &end, uploaded_before).await?;
         self.audit().await
     }
@@ -75,10 +73,10 @@ impl Uploader {
         // A follower must know of a fork before it leads, when its log may no longer show it. A new leader makes this
         // comparison in `take_over`.
         let is_taking_over = self.term_as_leader().is_some() && self.refuse_fork().is_ok();
-        if !is_taking_over && self.raft.read(|_| ()).await.is_ok() {
-            self.compare_end(&end).await?;
+        if is_taking_over || self.catch_up(&end).await.is_err() {
+            return self.refuse_fork();
         }
-        self.refuse_fork()?;
+        self.compare_end(&end).await?;
 
         // A leader reports its own lag, in `progress`.
         if self.state().in_charge_since.is_some() || self.term_as_leader().is_some() {
@@ -95,6 +93,11 @@ impl Uploader {
         }
 
         let restorable = inventory.newest().map(|newest| inventory.reach(newest, reached).index.max(newest));
+        if restorable.is_none() {
+            // Only a full backup can show that the leader writes to the same place.
+            self.recheck_soon();
+        }
+
         let is_up_to_date =
             self.times.age_after(restorable.unwrap_or_default()) <= self.interval * INTERVALS_OF_GRACE;
         match restorable {

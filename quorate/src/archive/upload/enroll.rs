@@ -4,7 +4,7 @@ use tokio::time::sleep;
 
 use super::{Uploader, full::ATTEMPTS};
 use crate::archive::{
-    inventory::{Backup, Inventory},
+    inventory::{Backup, Inventory, Position},
     names::{BackupId, Name},
     objects::ReadError,
 };
@@ -39,7 +39,12 @@ impl Uploader {
             let may_be_first = self.may_write() && backup.id.index >= needed_at;
             let location = self.objects.location();
             self.update(&|inventory: &mut Inventory| {
-                if inventory.oldest().map_or(may_be_first, |oldest| backup.id.index >= oldest) {
+                let is_in_order = inventory.oldest().map_or(may_be_first, |oldest| backup.id.index >= oldest);
+
+                // That gap may be a fork, from which no backup is restored.
+                let is_in_gap =
+                    inventory.reach(backup.id.index, Position::at(backup.id.index)).index < backup.id.index;
+                if is_in_order && !is_in_gap {
                     inventory.add_backup(backup);
                     inventory.location.clone_from(&location);
                 }

@@ -1,7 +1,12 @@
 //! Notices that a copy of this cluster, which has the same id, has written to the archive.
 //!
-//! Nothing says which of the two is the original. So the one that the archive's end does not belong to stops uploading
-//! permanently, and the other continues from a new full backup. Both report it.
+//! Nothing says which of the two is the original. So the one that the archive's end does not belong to stops uploading,
+//! and reports that.
+//!
+//! A listing before each upload would double the cost of a bucket, and read a whole directory. So a leader stores a
+//! *marker* and then lists. It need not list again while the marker is its own, because any other writer replaces that first.
+//!
+//! Two uploads may still cross, which is a [fork](crate::archive::fork). The copy that goes on records it as a gap.
 
 use std::{fs, path::PathBuf};
 
@@ -9,13 +14,15 @@ use quorate_core::Index;
 use quorate_runtime_tokio::{FeedError, FeedItem};
 use tracing::warn;
 
-use super::{Uploader, check::End};
+use super::{Uploader, check::End, full::ATTEMPTS};
 use crate::{
     archive::{
         Segment,
+        catalog::Catalog,
+        fork::Overlap,
         format::Fingerprint,
-        inventory::Gap,
-        names::{Name, SegmentName},
+        inventory::{Gap, Inventory},
+        names::SegmentName,
         objects::ReadError,
     },
     env::{backup_file::blocking, partial::Partial},
@@ -24,45 +31,114 @@ use crate::{
 /// Names the archive that this node must not write. Once the log is compacted, a start could not find that out again.
 const VERDICT_FILE: &str = "foreign-archive";
 
+/// Whose entries a segment has.
+#[derive(Clone, Copy)]
+pub(super) enum Origin {
+    Own,
+    Foreign,
+    /// It cannot be read, or its entries have left this node's log.
+    Unknown,
+}
+
 impl Uploader {
-    /// Checks that the archive's end is in this node's log. The node must have made a read since the listing, so that it
-    /// knows every entry that a leader can have uploaded.
-    pub(super) async fn compare_end(&self, end: &End) -> Result<(), String> {
-        let Some(newest) = end.catalog.last_index() else { return self.set_forked(false).await };
-
-        let is_ahead = newest > self.raft.progress().borrow().commit.0;
-        if is_ahead || self.has_stored_verdict().await {
-            return self.set_forked(true).await;
-        }
-
-        if let Some(name) = end.segment() {
-            let is_foreign = self.is_foreign(name).await?;
-            if is_foreign {
-                return self.set_forked(true).await;
+    /// Checks, before an upload that has had this many `failures`, that no copy has written since the last one.
+    pub(super) async fn check_writer(&self, failures: u32) -> Result<(), String> {
+        let own = self.state().marker.clone();
+        if own.is_some() {
+            match self.objects.get_marker(self.cluster).await {
+                Ok(found) if found == own => return Ok(()),
+                // An old one may be unreadable for good, as in cold storage.
+                Err(why) if failures < ATTEMPTS => return Err(why),
+                Ok(_) | Err(_) => self.state().marker = None,
             }
         }
 
-        self.refuse_fork()
+        // The marker may be missing because the location is empty.
+        self.check_identity_again().await?;
+        let text = format!("node {} at {:?}", self.raft.id(), self.clock.own());
+        let marker = self.objects.put_marker(self.cluster, text, failures).await?;
+
+        let end = self.list_end(&self.inventory.known()).await?;
+        self.catch_up(&end).await?;
+        self.compare_end(&end).await?;
+        self.state().marker = Some(marker);
+
+        // An upload of the previous writer may be on its way.
+        self.recheck_soon();
+        Ok(())
     }
 
-    /// Checks the segments that others have uploaded while this node was in charge. A deposed leader's do no harm.
-    pub(super) async fn compare_others(&self, end: &End) -> Result<(), String> {
-        // The last segment is left to `compare_end`.
-        for name in end.unknown.iter().filter(|name| Some(**name) != end.segment()) {
-            let is_foreign = self.is_foreign(*name).await?;
-            if is_foreign {
-                let what = format!(
-                    "a copy of this cluster has written to {}, so the moments from index {} to now cannot be restored. Give \
-                     the copy another location",
-                    self.objects.location(),
-                    name.first
-                );
-                let last = end.catalog.last_index().unwrap_or(name.last);
-                return self.record_gap(Gap { after: self.position_before(name.first), last }, &what).await;
+    /// Waits until this node knows every entry that a leader of its own cluster can have uploaded before a listing.
+    pub(super) async fn catch_up(&self, end: &End) -> Result<(), String> {
+        if self.is_behind(end) {
+            self.raft
+                .read(|_| ())
+                .await
+                .map_err(|error| format!("can't confirm the commit index: {error}"))?;
+        }
+        Ok(())
+    }
+
+    fn is_behind(&self, end: &End) -> bool {
+        end.catalog.last_index() > Some(self.raft.progress().borrow().commit.0)
+    }
+
+    /// Checks that the archive's end is in this node's log, and records the forks before it. The node must have
+    /// [caught up](Uploader::catch_up).
+    pub(super) async fn compare_end(&self, end: &End) -> Result<(), String> {
+        let origin = match end.segment() {
+            _ if self.is_behind(end) => Origin::Foreign,
+            Some(name) => self.origin_of(name).await?,
+            // An empty archive is nobody's.
+            None if end.catalog.last_index().is_none() => Origin::Own,
+            None => Origin::Unknown,
+        };
+
+        let is_forked = match origin {
+            Origin::Own => false,
+            Origin::Foreign => true,
+            Origin::Unknown => self.has_stored_verdict().await || self.state().is_forked,
+        };
+        self.set_forked(is_forked).await?;
+        self.record_forks(&end.catalog).await
+    }
+
+    /// Compares the segments of `catalog` that overlap, unless this node has done so before.
+    pub(super) async fn record_forks(&self, catalog: &Catalog) -> Result<(), String> {
+        for overlap in catalog.overlaps() {
+            if self.state().overlaps.contains(&overlap) {
+                continue;
             }
+
+            if overlap.is_fork(&self.objects, self.cluster).await.map_err(|error| error.to_string())? {
+                self.record_fork(overlap).await?;
+            }
+            self.state().overlaps.insert(overlap);
         }
 
+        let pruned_to = self.inventory.known().pruned_to;
+        self.state().overlaps.retain(|overlap| *overlap.indexes().end() >= pruned_to);
         Ok(())
+    }
+
+    async fn record_fork(&self, fork: Overlap) -> Result<(), String> {
+        let indexes = fork.indexes();
+        let (first, last) = indexes.clone().into_inner();
+        let what = format!(
+            "a copy of this cluster has written to {}, so the moments from index {first} to {last} cannot be restored. \
+             Give the copy another location",
+            self.objects.location(),
+        );
+
+        // The next full backup must be beyond the fork, so the gap has one more entry.
+        let gap = Gap { after: self.position_before(first), last: last + 1 };
+        let record = |inventory: &mut Inventory| {
+            let is_loss = inventory.add_gap(gap);
+            inventory.retain_backups(|id| !indexes.contains(&id.index));
+            is_loss
+        };
+        self.require_backup(gap.last);
+        self.lose(&what, &record).await
     }
 
     /// Fails if uploads would mix two histories.
@@ -87,31 +163,47 @@ impl Uploader {
         Ok(entries.runs().iter().flatten().find(|entry| entry.id.index.0 == index).map(Fingerprint::of))
     }
 
-    /// Returns whether a segment ends with another entry than this node has there.
-    async fn is_foreign(&self, name: SegmentName) -> Result<bool, String> {
-        if self.state().compared == Some(name) || !self.objects.has_key(name.key) {
-            return Ok(false);
+    /// Returns this node's entries from `first` to at least `last`, as far as it still has them.
+    async fn own_entries(&self, first: u64, last: u64) -> Result<Segment, FeedError> {
+        let mut feed = self.raft.subscribe(Index(first));
+        let mut runs = Vec::new();
+
+        while feed.position().0 <= last {
+            match feed.next().await? {
+                FeedItem::Entries(entries) => runs.extend_from_slice(entries.runs()),
+                FeedItem::Gap { .. } => runs.clear(),
+            }
+        }
+        Ok(Segment::untimed(runs))
+    }
+
+    async fn origin_of(&self, name: SegmentName) -> Result<Origin, String> {
+        if let Some((_, origin)) = self.state().compared.filter(|(compared, _)| *compared == name) {
+            return Ok(origin);
+        }
+        if !self.objects.has_key(name.key) {
+            return Ok(Origin::Unknown);
         }
 
-        let own = self.own_entry(name.last).await.map_err(|error| error.to_string())?;
-        let object = Name::Segment(name);
-        let decode = |contents| {
-            Segment::decode(name, contents, 0).map_err(|why| self.objects.damaged(self.cluster, object, &why))
-        };
+        // The segment also has the fingerprint of the entry before its first.
+        let own = self.own_entries((name.first - 1).max(1), name.last).await;
+        let own = own.map_err(|error| error.to_string())?;
 
-        match self.objects.get(self.cluster, object).await.and_then(decode) {
-            Ok(segment) if own.is_some() && segment.fingerprint_at(name.last) != own => return Ok(true),
-            Ok(_) => {}
+        let origin = match self.objects.get_segment(self.cluster, name).await {
+            Ok(_) if own.runs.is_empty() => Origin::Unknown,
+            Ok(segment) if segment.contradicts(&own) => Origin::Foreign,
+            Ok(_) => Origin::Own,
             Err(ReadError::Unavailable(why)) => return Err(why),
             // No restore can pass this segment, so the later entries need a new full backup.
             Err(ReadError::Unusable(why)) => {
-                self.record_gap(Gap { after: self.position_before(name.first), last: name.last }, &why)
-                    .await?;
+                let gap = Gap { after: self.position_before(name.first), last: name.last };
+                self.record_gap(gap, &why).await?;
+                Origin::Unknown
             }
-        }
+        };
 
-        self.state().compared = Some(name);
-        Ok(false)
+        self.state().compared = Some((name, origin));
+        Ok(origin)
     }
 
     // ---- the stored verdict ----

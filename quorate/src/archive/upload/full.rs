@@ -120,7 +120,7 @@ impl Uploader {
         self.changed.notify_one();
     }
 
-    /// Uploads that file, if there is one. This node need not be the leader, because no object ever changes.
+    /// Uploads that file, if there is one. This node need not be the leader, because no backup ever changes.
     pub(super) async fn upload_file(&self, host: &dyn Host) -> Result<(), String> {
         let Some(file) = self.state().file.clone() else { return Ok(()) };
 
@@ -152,22 +152,27 @@ impl Uploader {
             key: self.objects.key(),
         };
 
+        // The entry may leave the log during the upload.
+        let last_entry = self.own_entry(id.index).await.map_err(failed)?;
+
         let mut sent = Sent::default();
         let result = tokio::select! {
             biased;
             result = self.send_parts(id, state, &mut sent) => result,
             () = until_space_runs_out(host) => Err("the upload is so slow that this node's disk would fill".to_owned()),
         };
-        if let Err(why) = result {
+
+        // The segments go first, or the archive would seem to have a gap before this backup until the next segment.
+        if result.is_ok() {
+            self.flush_through(id.index).await;
+        }
+        if let Err(why) = result.and_then(|()| self.refuse_fork()) {
             self.delete_parts(id, sent.parts).await;
             return Err(failed(why));
         }
 
-        // The segments go first, or the archive would seem to have a gap before this backup until the next segment.
-        self.flush_through(id.index).await;
-
         // After a failure the manifest may still arrive, so the parts stay.
-        let manifest = Manifest::new(snapshot, sent.is_application).encode_to_vec();
+        let manifest = Manifest::new(snapshot, sent.is_application, last_entry).encode_to_vec();
         let manifest_bytes =
             self.send(Name::Manifest(id, sent.parts), manifest.into()).await.map_err(failed)?;
         info!(node = %self.raft.id(), index = id.index, bytes = sent.bytes, "uploaded a full backup");

@@ -1,13 +1,13 @@
 //! Uploads the new log entries while this node leads.
 
-use std::{fmt::Display, future::pending, time::Duration};
+use std::{future::pending, time::Duration};
 
 use bytes::Bytes;
 use quorate_core::{Index, RoleKind, Run};
 use quorate_runtime_tokio::{Feed, FeedError, FeedItem};
 use tokio::time::{Instant, sleep};
 
-use super::{Host, Uploader, progress::Job};
+use super::{Host, Uploader, fork::Origin, progress::Job};
 use crate::{
     archive::{
         Segment,
@@ -82,12 +82,11 @@ impl Uploader {
     // ---- taking over ----
 
     async fn take_over(&self) -> Result<Cursor, String> {
-        let unconfirmed = |error: &dyn Display| format!("can't confirm this node's leadership: {error}");
-        let inventory = self.inventory.read().await.map_err(|error| unconfirmed(&error))?;
+        let inventory = self.inventory.read().await;
+        let inventory =
+            inventory.map_err(|error| format!("can't confirm this node's leadership: {error}"))?;
         let end = self.list_end(&inventory).await?;
-
-        // The comparison needs a read after the listing.
-        self.raft.read(|_| ()).await.map_err(|error| unconfirmed(&error))?;
+        self.catch_up(&end).await?;
         self.compare_end(&end).await?;
         self.record_losses(&inventory, &end, 0).await?;
 
@@ -221,7 +220,7 @@ impl Uploader {
 
         let name = SegmentName { bytes: Some(object.len() as u64), ..name };
         let stored = self.retry(|failures| self.put_segment(name, object.clone(), failures)).await;
-        if stored.is_none() {
+        if stored != Some(true) {
             return false;
         }
 
@@ -229,18 +228,21 @@ impl Uploader {
         let mut state = self.state();
         state.end = Position { index: last, time: time.max(state.end.time) };
         state.known.insert(name);
-        state.compared = Some(name);
+        state.compared = Some((name, Origin::Own));
         state.log_bytes += object.len() as u64;
         true
     }
 
-    async fn put_segment(&self, name: SegmentName, object: Bytes, failures: u32) -> Result<(), String> {
-        // A bucket that was away may come back empty. One that merely cannot be listed may still take the segment.
-        if failures > 0 {
-            _ = self.check_identity_again().await;
-            self.refuse_other_location()?;
+    /// Returns `false` if a copy of the cluster has got ahead.
+    async fn put_segment(&self, name: SegmentName, object: Bytes, failures: u32) -> Result<bool, String> {
+        let checked = self.check_writer(failures).await;
+        if self.refuse_fork().is_err() {
+            return Ok(false);
         }
-        self.objects.put(self.cluster, Name::Segment(name), object, failures).await
+        checked?;
+
+        self.objects.put(self.cluster, Name::Segment(name), object, failures).await?;
+        Ok(true)
     }
 
     /// Returns the time since the Unix epoch, if peers confirm it. One wrong clock must not decide it.

@@ -1,6 +1,6 @@
 //! [`Uploader`]: keeps the archive of a running node's cluster (decision 63).
 //!
-//! Committed entries are the same on every node, and no object ever changes. So the leader needs no lock, and a deposed one
+//! Committed entries are the same on every node, and no segment or backup ever changes. So the leader needs no lock, and a deposed one
 //! does no harm. Nothing here makes the node wait: entries that the bucket does not take in time leave a gap.
 //!
 //! | Module | Job |
@@ -33,6 +33,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use quorate_core::{RoleKind, Term};
 use quorate_runtime_tokio::{self as runtime, AnyMachine};
 use tokio::{
@@ -41,7 +42,9 @@ use tokio::{
 };
 use tracing::warn;
 
-use super::{Archive, DAY, Inventory, Keeper, inventory::Position, names::SegmentName, objects::Objects};
+use super::{
+    Archive, DAY, Inventory, Keeper, fork::Overlap, inventory::Position, names::SegmentName, objects::Objects,
+};
 use crate::{
     codec::Step,
     env::{BoxedFuture, space::Space},
@@ -118,6 +121,8 @@ struct State {
     /// A listing has shown that up to here, so the next one begins here.
     listed: Position,
     audit: Option<audit::Cursor>,
+    /// When a check is due before the usual time.
+    recheck_at: Option<Instant>,
 
     /// Oldest first.
     uploaded: VecDeque<Uploaded>,
@@ -141,8 +146,12 @@ struct State {
     is_forked: bool,
     /// The segments from `listed` on that this node has seen or uploaded.
     known: BTreeSet<SegmentName>,
-    /// The last segment that this node has uploaded, or compared with its log.
-    compared: Option<SegmentName>,
+    /// The last segment that this node has uploaded or compared with its log, and the outcome.
+    compared: Option<(SegmentName, fork::Origin)>,
+    /// The overlaps that this node has compared.
+    overlaps: BTreeSet<Overlap>,
+    /// The marker that this node has stored, once it has compared the archive with its log after that.
+    marker: Option<Bytes>,
 
     errors: BTreeMap<Job, String>,
 }
@@ -301,12 +310,16 @@ impl Uploader {
         let mut unusable_base = None;
 
         loop {
-            let is_check_due = Instant::now() >= next_check;
+            let now = Instant::now();
+            let is_check_due =
+                self.state().recheck_at.take_if(|time| now >= *time).is_some() || now >= next_check;
             if is_check_due {
                 let result = self.check_periodically().await;
                 let is_sound = result.and_then(|result| self.report(Job::Check, result)).is_some();
-                let intervals = if is_sound { INTERVALS_PER_CHECK } else { INTERVALS_PER_RECHECK };
-                next_check = Instant::now() + self.interval * intervals;
+                next_check = Instant::now() + self.interval * INTERVALS_PER_CHECK;
+                if !is_sound {
+                    self.recheck_soon();
+                }
             }
 
             if self.has_file_to_add() {
@@ -348,6 +361,10 @@ impl Uploader {
             }
             let _timed_out = timeout(self.interval.min(MAX_PAUSE), self.changed.notified()).await;
         }
+    }
+
+    fn recheck_soon(&self) {
+        self.state().recheck_at = Some(Instant::now() + self.interval * INTERVALS_PER_RECHECK);
     }
 
     fn has_file_to_add(&self) -> bool {

@@ -1,5 +1,6 @@
 //! Continuous backup to a directory. The simulator tests a bucket that fails.
 
+mod copies;
 mod s3;
 
 use std::{
@@ -19,7 +20,7 @@ use tokio::time::sleep;
 
 use crate::{
     history::{assert_fails, bank::*, contents, files},
-    support::{Counter, Site, copy_dir, has_problem, leader, stop_all, until, within},
+    support::{Counter, Site, has_problem, leader, stop_all, until, within},
 };
 
 static KEY: LazyLock<String> = LazyLock::new(Archive::generate_key);
@@ -119,7 +120,7 @@ async fn a_cluster_is_restored_to_just_before_a_mistake_after_a_failover() {
         |moment| History::from_archive(&archive).unwrap().start_at(moment).replay(Bank::<FIRST>::default());
     assert_eq!(Vec::from_iter(at(Moment::End).unwrap().state().accounts.keys()), ["eve"]);
     assert_fails(at(Moment::Time(before - Duration::from_secs(3600))), "cannot be restored");
-    assert_fails(at(Moment::Time(before + Duration::from_secs(3600))), "cannot be restored");
+    assert_fails(at(Moment::Time(before + Duration::from_secs(3600))), "choose no time");
     at(Moment::Time(before)).unwrap().write_backup(place.path("backup")).unwrap();
 
     // The restored cluster writes to the same place, so a reader must choose.
@@ -183,12 +184,29 @@ async fn a_missing_damaged_or_swapped_object_and_a_wrong_key_are_errors() {
             fs::write(object, damaged).unwrap();
             let expected = format!("{} is damaged", object.display());
             assert_fails(count_at(&archive, Moment::End), &expected);
-            assert_fails(archive.verify(), &expected);
+
+            // What a verification has found is left out of the ranges.
+            let mut reader = Reader::open(&archive).unwrap();
+            assert_fails(reader.verify(&mut |_| {}), &expected);
+            assert!(reader.ranges().unwrap().iter().all(|range| range.last_index < reader.last_index()));
         }
 
         fs::remove_file(object).unwrap();
         assert_fails(count_at(&archive, Moment::End), "cannot be restored");
         assert!(archive.verify().is_err());
+        fs::write(object, intact).unwrap();
+    }
+
+    // A scan goes on after damage, and shows it even at the end.
+    for object in &segments[segments.len() - 2..] {
+        let intact = fs::read(object).unwrap();
+        fs::write(object, &intact[1..]).unwrap();
+        let mut scan = Reader::open(&archive).unwrap().scan_since(SystemTime::UNIX_EPOCH).unwrap();
+        let last = scan.by_ref().last().unwrap().unwrap().runs.last().unwrap().last().0;
+
+        assert_eq!(scan.gaps.len(), 1);
+        assert_eq!(last < *scan.gaps[0].start(), object == segments.last().unwrap());
+        assert!(scan.cause.unwrap().contains("is damaged"));
         fs::write(object, intact).unwrap();
     }
 
@@ -416,41 +434,6 @@ async fn followers_report_a_leader_that_does_not_write_their_archive() {
 }
 
 #[tokio::test]
-async fn an_older_copy_of_the_cluster_does_not_write_to_its_archive() {
-    let place = Place::new();
-    let node = place.counter(place.archive()).await;
-    until_archived(&place.archive(), &node).await;
-    node.shutdown().await;
-    copy_dir(&place.path("data"), &place.path("copy"));
-
-    let node = place.counter(place.archive()).await;
-    for _ in 0..30 {
-        node.propose(1).await.unwrap();
-    }
-    node.shutdown().await;
-    let before = contents(&place.path("archive"));
-
-    // The log of one copy is shorter than the archive. That of the other has grown longer before it sees the archive.
-    copy_dir(&place.path("copy"), &place.path("longer"));
-    let longer = within(quorate::builder(place.path("longer")).start(Counter::default())).await.unwrap();
-    for _ in 0..60 {
-        longer.propose(100).await.unwrap();
-    }
-    longer.shutdown().await;
-
-    for dir in ["copy", "longer"] {
-        let builder = quorate::builder(place.path(dir)).archive(place.archive());
-        let copy = within(builder.start(Counter::default())).await.unwrap();
-        until_problem(&copy, "is a copy").await;
-        for _ in 0..60 {
-            copy.propose(100).await.unwrap();
-        }
-        copy.shutdown().await;
-    }
-    assert!(contents(&place.path("archive")) == before);
-}
-
-#[tokio::test]
 async fn a_shutdown_waits_for_the_first_full_backup() {
     let place = Place::new();
     let node = within(quorate::builder(place.path("data")).start(Bank::<FIRST>::default())).await.unwrap();
@@ -465,71 +448,6 @@ async fn a_shutdown_waits_for_the_first_full_backup() {
     let history = History::from_archive(&place.archive()).unwrap();
     let replay = history.start_at(Moment::End).replay(Bank::<FIRST>::default()).unwrap();
     assert!(replay.state().accounts == expected);
-}
-
-#[tokio::test]
-async fn a_copy_that_was_refused_stays_refused_without_its_log() {
-    let place = Place::new();
-    place.counter(place.archive()).await.shutdown().await;
-    copy_dir(&place.path("data"), &place.path("copy"));
-    let node = place.counter(place.archive()).await;
-    for _ in 0..30 {
-        node.propose(1).await.unwrap();
-    }
-    node.shutdown().await;
-
-    let start = async || {
-        let builder = quorate::builder(place.path("copy")).archive(place.archive());
-        within(builder.config(|config| config.snapshots.keep_entries = 0).start(Counter::default()))
-            .await
-            .unwrap()
-    };
-    let copy = start().await;
-    until_problem(&copy, "is a copy").await;
-    until(async || {
-        copy.propose(100).await.unwrap();
-        let _may_be_too_soon = copy.raft().snapshot().await;
-        copy.raft().status().await.unwrap().raft.base.index.0 > 100
-    })
-    .await;
-    copy.shutdown().await;
-
-    let copy = start().await;
-    until_problem(&copy, "is a copy").await;
-    assert_eq!(count_at(&place.archive(), Moment::End).unwrap(), 30);
-
-    // An archive that has been emptied is nobody's.
-    fs::rename(place.path("archive"), place.path("moved")).unwrap();
-    fs::create_dir(place.path("archive")).unwrap();
-    copy.reset_backups().await.unwrap();
-    until_archived(&place.archive(), &copy).await;
-}
-
-#[tokio::test]
-async fn of_two_copies_that_write_one_archive_one_stops_and_both_say_so() {
-    let place = Place::new();
-    let node = place.counter(place.archive()).await;
-    until_archived(&place.archive(), &node).await;
-    node.shutdown().await;
-    let other = Place::new();
-    copy_dir(&place.path("data"), &other.path("data"));
-    place.add_objects_to(&other);
-
-    let fast = place.counter(place.archive()).await;
-    let slow = other.counter(other.archive()).await;
-    slow.propose(1000).await.unwrap();
-    for _ in 0..50 {
-        fast.propose(1).await.unwrap();
-    }
-    until_archived(&place.archive(), &fast).await;
-    until_archived(&other.archive(), &slow).await;
-
-    // Each gets the other's segments only now, as if they had started at the same moment.
-    place.add_objects_to(&other);
-    other.add_objects_to(&place);
-    until_problem(&slow, "nothing is uploaded").await;
-    until_problem(&fast, "a copy of this cluster has written").await;
-    until(async || count_at(&place.archive(), Moment::End).is_ok_and(|count| count == 50)).await;
 }
 
 #[tokio::test]

@@ -96,7 +96,7 @@ impl Directory {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Cluster {
     formed: u64,
     /// The formed cluster that it descends from.
@@ -111,6 +111,7 @@ struct Cluster {
     tokens: Vec<u64>,
 }
 
+#[derive(Clone)]
 pub(crate) struct History {
     run: Arc<Run>,
     /// Whether a peer can get an id elsewhere after it has confirmed that it is empty, because the lists differ.

@@ -84,6 +84,18 @@ impl World {
         })
     }
 
+    /// Returns hosts with copies of these disks, on a network of their own. They start after `delay` µs.
+    pub(crate) fn copy(&self, delay: u64) -> Arc<Self> {
+        let copy = Self::new(&self.run, Plan { starts: vec![delay; self.hosts.len()], ..self.plan.clone() });
+        lock(&copy.history).clone_from(&lock(&self.history));
+
+        for (host, original) in copy.hosts.iter().zip(&self.hosts) {
+            host.server.drive.restore(&original.server.drive.copy());
+            lock(&host.state).notes.clone_from(&lock(&original.state).notes);
+        }
+        copy
+    }
+
     /// Starts a node on each host with the same call every time, and again whenever it has stopped.
     pub(crate) fn start(self: &Arc<Self>, deployment: &Arc<impl Deployment + 'static>) {
         for (slot, host) in self.hosts.iter().enumerate() {

@@ -2,7 +2,7 @@
 
 use std::{ops::RangeInclusive, time::SystemTime};
 
-use quorate::archive::{Range, Reader, Segment};
+use quorate::archive::{Range, Reader, Scan, Segment};
 use quorate_coord_api::pb::etcdserverpb::RangeRequest;
 use quorate_coord_machine::Machine;
 use quorate_core::{Entry, EntryKind, Run};
@@ -33,9 +33,14 @@ pub(super) fn run(args: &Args) -> Result {
     }
 
     let since = args.since.unwrap_or(SystemTime::UNIX_EPOCH);
-    let gaps = match &args.key {
-        Some(key) => list_changes(args, &reader, since, key)?,
-        None => list_writes(args, &reader, since)?,
+    let (gaps, cause) = if let Some(key) = &args.key {
+        (list_changes(args, &reader, since, key)?, None)
+    } else {
+        let mut scan = reader.scan_since(since).map_err(failure)?;
+        if !list_writes(args, &mut scan, since)? {
+            return Ok(());
+        }
+        (scan.gaps, scan.cause)
     };
     if gaps.is_empty() {
         return Ok(());
@@ -48,15 +53,15 @@ pub(super) fn run(args: &Args) -> Result {
     }
     let lacks = if args.key.is_some() { "cannot replay" } else { "lacks" };
     Err(Failure::new(format!(
-        "this list is incomplete, because the archive {lacks} the entries {}",
-        shown.join(", ")
+        "this list is incomplete, because the archive {lacks} the entries {}{}",
+        shown.join(", "),
+        cause.map(|cause| format!(". {cause}")).unwrap_or_default()
     )))
 }
 
-/// Prints what clients have asked for. Returns the entries that are missing.
-fn list_writes(args: &Args, reader: &Reader, since: SystemTime) -> Result<Vec<RangeInclusive<u64>>> {
-    let (segments, gaps) = reader.segments_since(since).map_err(failure)?;
-    for segment in segments {
+/// Prints what clients have asked for. Returns `false` if nobody reads the rest.
+fn list_writes(args: &Args, scan: &mut Scan, since: SystemTime) -> Result<bool> {
+    for segment in scan {
         let segment = segment.map_err(failure)?;
         let mut text = String::new();
 
@@ -66,10 +71,10 @@ fn list_writes(args: &Args, reader: &Reader, since: SystemTime) -> Result<Vec<Ra
             }
         }
         if !client::try_print(text.as_bytes())? {
-            return Ok(Vec::new());
+            return Ok(false);
         }
     }
-    Ok(gaps)
+    Ok(true)
 }
 
 /// Replays the archive, and prints each entry that changes `key`. Returns the entries that cannot be replayed.

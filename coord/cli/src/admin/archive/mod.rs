@@ -97,14 +97,7 @@ fn check(source: &Source, list_only: bool) -> Result {
     let mut first_problem = None;
     for mut reader in Reader::open_all(&source.open()?).map_err(failure)? {
         let cluster = format!("{:016x}", reader.cluster());
-        let ranges = reader.ranges().map_err(failure)?;
         let bytes = reader.stored_bytes().map_err(failure)?;
-        if !source.json {
-            let mut text = format!("cluster    {cluster}\nsize       {}\n", client::size(bytes));
-            text.extend(ranges.iter().map(|range| format!("restores   {range}\n")));
-            client::print(text.as_bytes())?;
-        }
-
         let checked = if list_only {
             reader.check_names()
         } else {
@@ -113,6 +106,8 @@ fn check(source: &Source, list_only: bool) -> Result {
         };
         let problem = checked.err().map(|error| error.to_string());
 
+        // The ranges leave out what the check has found damaged.
+        let ranges = reader.ranges().map_err(failure)?;
         if source.json {
             client::print_json(&json!({
                 "cluster": cluster,
@@ -123,9 +118,10 @@ fn check(source: &Source, list_only: bool) -> Result {
             }))?;
         } else {
             let verdict = if list_only { "none is missing; not verified" } else { "OK" };
-            client::print(
-                format!("objects    {}\n", problem.as_ref().map_or(verdict, |_| "PROBLEM")).as_bytes(),
-            )?;
+            let mut text = format!("cluster    {cluster}\nsize       {}\n", client::size(bytes));
+            text.extend(ranges.iter().map(|range| format!("restores   {range}\n")));
+            text.extend([format!("objects    {}\n", problem.as_ref().map_or(verdict, |_| "PROBLEM"))]);
+            client::print(text.as_bytes())?;
         }
         first_problem = first_problem.or(problem);
     }

@@ -23,9 +23,9 @@ use crate::real::{
 pub(super) const CLAIMS: &str = "restorable ranges checked";
 
 /// The time between two looks at the statuses, in µs.
-const PAUSE: u64 = 1_000_000;
+pub(super) const PAUSE: u64 = 1_000_000;
 
-async fn status(world: &World, Running { node, process, .. }: &Running) -> Option<Status> {
+pub(super) async fn status(world: &World, Running { node, process, .. }: &Running) -> Option<Status> {
     let status = async {
         match world.plan.has_tables {
             true => node.typed::<Tables<OnTables<true>>>().status().await,
@@ -47,7 +47,7 @@ fn says(status: &Status, text: &str) -> bool {
 }
 
 /// Returns a range of the `claims` that `archive` does not cover.
-fn unfounded<'a>(claims: &'a [Range], archive: &Archive) -> Option<&'a Range> {
+pub(super) fn unfounded<'a>(claims: &'a [Range], archive: &Archive) -> Option<&'a Range> {
     let held = archive.ranges().unwrap_or_default();
     let covers = |held: &Range, claim: &Range| {
         held.first_index <= claim.first_index && claim.last_index <= held.last_index

@@ -7,9 +7,12 @@
 //! - `retention`: Nothing is deleted that a moment within the retention needs.
 //! - `status`: Whatever a status [calls restorable](claims) is, and it reports no loss without one.
 //! - `liveness`: Once the faults have stopped, the last entry can be restored, and the statuses leave out what is lost.
+//!
+//! In every fifth seed, [a copy of the cluster](copies) writes to the same bucket.
 
 mod bucket;
 mod claims;
+mod copies;
 mod notes;
 mod quirks;
 
@@ -70,7 +73,7 @@ const EARLY: Duration = Duration::from_millis(500);
 const TIME_STEP: Duration = Duration::from_millis(100);
 
 /// What the replicas have done.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Facts {
     /// For each entry with a step: the hash after it, and when the first replica got there.
     steps: BTreeMap<u64, (u64, Duration)>,
@@ -97,7 +100,15 @@ impl Facts {
 }
 
 pub(crate) fn run(options: &Options, trace: Trace) -> Traced {
-    simulate(options.seed, trace, |run| play(run, plan(options)))
+    let plan = plan(options);
+    let has_copy = options.seed % 5 == 4;
+
+    simulate(options.seed, trace, |run| async move {
+        run.declare(&[RESTORED, GAPS, RESOLVED_TIMES, REFUSED_TIMES, PANICKED]);
+        run.declare(&[bucket::FAILED, bucket::DELETED, quirks::HARMED, claims::CLAIMS]);
+        run.declare(&[copies::STOPPED, copies::FORKS]);
+        if has_copy { copies::play(run, plan).await } else { play(run, plan).await }
+    })
 }
 
 /// Odd seeds run on tables.
@@ -120,8 +131,6 @@ fn plan(options: &Options) -> Plan {
 }
 
 async fn play(run: Arc<Run>, plan: Plan) {
-    run.declare(&[RESTORED, GAPS, RESOLVED_TIMES, REFUSED_TIMES, PANICKED]);
-    run.declare(&[bucket::FAILED, bucket::DELETED, quirks::HARMED, claims::CLAIMS]);
     let mut rng = run.rng(Purpose::Operator);
     let retention = Duration::from_secs(rng.pick(&[7, 14, 140, 3600]));
     let interval = rng.pick(&[100, 100, 500]);
@@ -131,30 +140,19 @@ async fn play(run: Arc<Run>, plan: Plan) {
     let service = Service::new(&run, quirks);
     let archive = service.archive().interval(Duration::from_millis(interval)).retention(retention);
 
-    let facts = Arc::<Mutex<Facts>>::default();
-    let has_tables = plan.has_tables;
-    let (shared_run, shared_facts) = (run.clone(), facts.clone());
     let world = World::new(&run, plan);
-    world.start(&deployment::from_fn(move |builder, _| {
-        let recorder =
-            Recorder { run: shared_run.clone(), facts: shared_facts.clone(), current: Mutex::default() };
-        Box::pin(start(builder.archive(archive.clone()), has_tables, Arc::new(recorder)))
-    }));
+    let mut auditor = deploy(&world, archive, Facts::default());
     world.until_formed().await;
 
     world.start_faults();
     run.spawn(quirks::meddle(run.clone(), service.clone()));
     run.spawn(claims::watch(world.clone(), service.clone()));
     let done = Arc::new(Flag::default());
-    for _ in 0..3 {
-        let (done, client) = (done.clone(), client(world.clone()));
-        run.spawn(async move { done.unless(client).await.unwrap_or_default() });
-    }
+    start_clients(&world, &done);
 
     // All nodes may be lost at any moment, so what is there then must be right too.
     let before_check = rng.below(world.plan.duration);
     sleep(before_check).await;
-    let mut auditor = Auditor { run: run.clone(), facts, rng, has_tables };
     auditor.audit(&service);
     sleep(world.plan.duration - before_check).await;
     world.harness.end_faults();
@@ -166,6 +164,27 @@ async fn play(run: Arc<Run>, plan: Plan) {
     auditor.check_whole(&service, retention);
     run.add_named(quirks::HARMED, lock(&service.store).harmed);
     world.within_limit("the nodes have not shut down", world.stop()).await;
+}
+
+/// Starts the nodes of a cluster that has done what the `facts` say.
+fn deploy(world: &Arc<World>, archive: Archive, facts: Facts) -> Auditor {
+    let (run, facts, has_tables) = (world.run.clone(), Arc::new(Mutex::new(facts)), world.plan.has_tables);
+    let auditor =
+        Auditor { run: run.clone(), facts: facts.clone(), rng: run.rng(Purpose::Operator), has_tables };
+
+    world.start(&deployment::from_fn(move |builder, _| {
+        let recorder = Recorder { run: run.clone(), facts: facts.clone(), current: Mutex::default() };
+        Box::pin(start(builder.archive(archive.clone()), has_tables, Arc::new(recorder)))
+    }));
+    auditor
+}
+
+/// They write until they are `done`.
+fn start_clients(world: &Arc<World>, done: &Arc<Flag>) {
+    for _ in 0..3 {
+        let (done, client) = (done.clone(), client(world.clone()));
+        world.run.spawn(async move { done.unless(client).await.unwrap_or_default() });
+    }
 }
 
 async fn start(builder: Builder, has_tables: bool, recorder: Arc<Recorder>) -> Result<AnyNode, Error> {
@@ -261,9 +280,12 @@ impl Auditor {
         let last = lock(&self.facts).steps.last_key_value().map_or(0, |(index, _)| *index);
         let claimed = claims::until_settled(world, service, last).await;
 
-        let archive = service.copy();
+        self.restore_ends(&service.copy(), &claimed);
+    }
+
+    fn restore_ends(&self, archive: &Archive, claimed: &[Range]) {
         for index in claimed.iter().flat_map(|range| [range.first_index, range.last_index]) {
-            let restored = self.restore(&archive, Moment::Index(index));
+            let restored = self.restore(archive, Moment::Index(index));
             let restored =
                 restored.map_err(|error| Broken("status", format!("index {index} of {claimed:?}: {error}")));
             if let Err(Broken(invariant, what)) = restored.and_then(|restored| self.check_hash(restored)) {

@@ -1,0 +1,202 @@
+//! A copy of a cluster's directory, which has the same id and the same archive.
+
+use std::fs;
+
+use quorate::{Node, ProblemKind, archive::Archive, history::Moment};
+
+use super::{Place, count_at, until_archived, until_problem};
+use crate::{
+    history::{assert_fails, contents},
+    support::{Counter, copy_dir, has_problem, until, within},
+};
+
+/// Returns two places with the same data and the same objects.
+async fn twins() -> (Place, Place) {
+    let (place, other) = (Place::new(), Place::new());
+    let node = place.counter(place.archive()).await;
+    until_archived(&place.archive(), &node).await;
+    node.shutdown().await;
+
+    copy_dir(&place.path("data"), &other.path("data"));
+    place.add_objects_to(&other);
+    (place, other)
+}
+
+/// Returns the index of the last of these writes, once the status names it.
+async fn write(node: &Node<Counter>, amounts: &[u64]) -> u64 {
+    for amount in amounts {
+        node.propose(*amount).await.unwrap();
+    }
+    let index = node.raft().progress().borrow().commit.0;
+    until(async || node.status().await.restorable.last().is_some_and(|it| it.last_index >= index)).await;
+    index
+}
+
+fn ends(archive: &Archive) -> Vec<u64> {
+    archive.ranges().unwrap().iter().map(|range| range.last_index).collect()
+}
+
+#[tokio::test]
+async fn an_older_copy_of_the_cluster_does_not_write_to_its_archive() {
+    let place = Place::new();
+    let node = place.counter(place.archive()).await;
+    until_archived(&place.archive(), &node).await;
+    node.shutdown().await;
+    copy_dir(&place.path("data"), &place.path("copy"));
+
+    let node = place.counter(place.archive()).await;
+    for _ in 0..30 {
+        node.propose(1).await.unwrap();
+    }
+    node.shutdown().await;
+    let before = contents(&place.path("archive"));
+
+    // The log of one copy is shorter than the archive. That of the other has grown longer before it sees the archive.
+    copy_dir(&place.path("copy"), &place.path("longer"));
+    let longer = within(quorate::builder(place.path("longer")).start(Counter::default())).await.unwrap();
+    for _ in 0..60 {
+        longer.propose(100).await.unwrap();
+    }
+    longer.shutdown().await;
+
+    for dir in ["copy", "longer"] {
+        let builder = quorate::builder(place.path(dir)).archive(place.archive());
+        let copy = within(builder.start(Counter::default())).await.unwrap();
+        until_problem(&copy, "is a copy").await;
+        for _ in 0..60 {
+            copy.propose(100).await.unwrap();
+        }
+        copy.shutdown().await;
+    }
+    assert!(contents(&place.path("archive")) == before);
+}
+
+#[tokio::test]
+async fn a_copy_that_was_refused_stays_refused_without_its_log() {
+    let place = Place::new();
+    place.counter(place.archive()).await.shutdown().await;
+    copy_dir(&place.path("data"), &place.path("copy"));
+    let node = place.counter(place.archive()).await;
+    for _ in 0..30 {
+        node.propose(1).await.unwrap();
+    }
+    node.shutdown().await;
+
+    let start = async || {
+        let builder = quorate::builder(place.path("copy")).archive(place.archive());
+        within(builder.config(|config| config.snapshots.keep_entries = 0).start(Counter::default()))
+            .await
+            .unwrap()
+    };
+    let copy = start().await;
+    until_problem(&copy, "is a copy").await;
+    until(async || {
+        copy.propose(100).await.unwrap();
+        let _may_be_too_soon = copy.raft().snapshot().await;
+        copy.raft().status().await.unwrap().raft.base.index.0 > 100
+    })
+    .await;
+    copy.shutdown().await;
+
+    let copy = start().await;
+    until_problem(&copy, "is a copy").await;
+    assert_eq!(count_at(&place.archive(), Moment::End).unwrap(), 30);
+
+    // An archive that has been emptied is nobody's.
+    fs::rename(place.path("archive"), place.path("moved")).unwrap();
+    fs::create_dir(place.path("archive")).unwrap();
+    copy.reset_backups().await.unwrap();
+    until_archived(&place.archive(), &copy).await;
+}
+
+#[tokio::test]
+async fn of_two_copies_the_one_that_writes_second_stops_before_its_upload() {
+    let place = Place::new();
+    let original = place.counter(place.archive()).await;
+    let fork = write(&original, &[1]).await;
+
+    // The original is idle while its disk is copied, and does not check the archive again for six seconds.
+    let other = Place::new();
+    copy_dir(&place.path("data"), &other.path("data"));
+    let copy = other.counter(place.archive()).await;
+    let index = write(&copy, &[1000, 1000]).await;
+    let before = place.objects("log");
+
+    for _ in 0..10 {
+        original.propose(1).await.unwrap();
+    }
+    until_problem(&original, "nothing is uploaded").await;
+    assert!(original.status().await.restorable.is_empty() && !has_problem(&copy, ProblemKind::Backup).await);
+    assert_eq!(place.objects("log"), before);
+
+    place.archive().verify().unwrap();
+    assert_eq!(count_at(&place.archive(), Moment::Index(fork)).unwrap(), 1);
+    assert_eq!(count_at(&place.archive(), Moment::Index(index)).unwrap(), 2001);
+}
+
+#[tokio::test]
+async fn after_uploads_that_have_crossed_one_copy_stops_and_both_say_so() {
+    let (place, other) = twins().await;
+    let fast = place.counter(place.archive()).await;
+    let slow = other.counter(other.archive()).await;
+    write(&slow, &[1000]).await;
+    write(&fast, &[1; 50]).await;
+
+    // Each gets the other's segments only now.
+    place.add_objects_to(&other);
+    other.add_objects_to(&place);
+    until_problem(&slow, "nothing is uploaded").await;
+    until_problem(&fast, "a copy of this cluster has written").await;
+
+    let index = write(&fast, &[1]).await;
+    assert_eq!(count_at(&place.archive(), Moment::Index(index)).unwrap(), 51);
+    for range in fast.status().await.restorable {
+        assert!(count_at(&place.archive(), Moment::Index(range.last_index)).unwrap() <= 51);
+    }
+}
+
+#[tokio::test]
+async fn a_restore_chooses_neither_side_of_a_fork() {
+    let (place, other) = twins().await;
+    let mut indexes = Vec::new();
+    for (place, amounts) in [(&place, &[1; 5][..]), (&other, &[1000])] {
+        let node = place.counter(place.archive()).await;
+        indexes.push(write(&node, amounts).await);
+        node.shutdown().await;
+    }
+    let own = place.objects("log");
+    other.add_objects_to(&place);
+
+    let archive = place.archive();
+    for moment in [Moment::Index(indexes[0]), Moment::Index(indexes[1]), Moment::End] {
+        assert_fails(count_at(&archive, moment), "Two copies of one cluster");
+    }
+    assert_fails(archive.verify(), "Two copies of one cluster");
+    assert_eq!(count_at(&archive, Moment::Index(ends(&archive)[0])).unwrap(), 0);
+
+    // This is the error's advice.
+    for object in place.objects("log").iter().filter(|object| !own.contains(object)) {
+        fs::remove_file(object).unwrap();
+    }
+    assert_eq!(count_at(&archive, Moment::End).unwrap(), 5);
+}
+
+#[tokio::test]
+async fn a_full_backup_of_a_copy_is_passed_over() {
+    let (place, other) = twins().await;
+    let node = place.counter(place.archive()).await;
+    write(&node, &[1; 50]).await;
+    node.shutdown().await;
+
+    // The copy's segments never arrive. Its full backup has the same term as the original's entries.
+    let copy = other.counter(other.archive()).await;
+    write(&copy, &[1000]).await;
+    copy.reset_backups().await.unwrap();
+    until(async || other.objects("full").len() == 2).await;
+    copy.shutdown().await;
+    other.objects("log").iter().for_each(|object| fs::remove_file(object).unwrap());
+    other.add_objects_to(&place);
+
+    assert_eq!(count_at(&place.archive(), Moment::End).unwrap(), 50);
+    assert_fails(place.archive().verify(), "two copies of one cluster");
+}
