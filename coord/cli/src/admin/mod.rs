@@ -13,9 +13,15 @@ pub(super) mod restore;
 
 use std::path::Path;
 
-use quorate::settings::replace_file;
+use quorate::settings::{escape::escape_path, replace_file};
 
 use crate::{Result, failure::Context as _};
+
+/// Returns `path` as an argument of a command that the user is to run.
+fn shell_word(path: &Path) -> String {
+    let text = escape_path(path);
+    shlex::try_quote(&text).map_or_else(|_| text.clone(), Into::into)
+}
 
 /// Writes a text file atomically and durably.
 pub(crate) fn write_file(path: &Path, text: &str) -> Result {

@@ -24,6 +24,7 @@ use super::{
     backup_file::{self, Backup},
     etcd::{self, TokenKey},
     progress::Progress,
+    shell_word,
 };
 use crate::{Failure, Result, client, escape::escape_path, failure::Context as _, serve::SettingFlags};
 
@@ -419,7 +420,7 @@ fn done(target: &Target, origin: &Origin, revision: i64, bump: u64) -> String {
             "- it is the only voter; start it: quorate serve --{flag} {}\n\
              - for more nodes, start it with --advertise, --peers and the secret, and start the others\n  \
              with empty directories: they join it\n",
-            escape_path(path)
+            shell_word(path)
         ));
         return text;
     }
@@ -429,10 +430,10 @@ fn done(target: &Target, origin: &Origin, revision: i64, bump: u64) -> String {
             format!(
                 "quorate serve --id {} --cluster {cluster} --data {}{more}",
                 target.id,
-                escape_path(target.data())
+                shell_word(target.data())
             )
         },
-        |path| format!("quorate serve --config {}", escape_path(path)),
+        |path| format!("quorate serve --config {}", shell_word(path)),
     );
     text.push_str(&format!("- start it, without --bootstrap: {start}\n"));
     text

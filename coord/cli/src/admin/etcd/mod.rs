@@ -29,9 +29,8 @@ pub(crate) fn refuse_data_dir(dir: &Path) -> Result {
     if !dir.join("member").is_dir() || !matches!(RedbStore::identity_in(dir), Ok(None)) {
         return Ok(());
     }
-    let path = dir.display().to_string();
-    let is_plain = path.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
-    let quoted = if is_plain { path.clone() } else { format!("'{}'", path.replace('\'', r"'\''")) };
+    let path = dir.display();
+    let quoted = super::shell_word(dir);
     Err(Failure::new(format!(
         "{path} is an etcd data directory: nothing was changed. Stop etcd, import its data with \
          `quorate restore {quoted} --data NEW_DIR`, and use NEW_DIR"
