@@ -41,7 +41,7 @@ impl Quorum {
 
     /// Returns whether the others can commit once `id` has stopped.
     #[must_use]
-    pub(crate) fn can_commit_without(&self, id: u64) -> bool {
+    pub fn can_commit_without(&self, id: u64) -> bool {
         self.can_commit(&without(&self.running, id))
     }
 
