@@ -26,6 +26,9 @@ impl Uploader {
         let inventory = self.inventory.known();
         let mut catalog = Catalog::default();
         catalog.extend(self.list(Kind::Manifests, inventory.pruned_to, Extent::All).await?);
+
+        // A full backup that the log has yet to reach must not replace all that the inventory has.
+        catalog.manifests.retain(|id, _| inventory.newest().is_none_or(|newest| id.index <= newest));
         let Some(base) = oldest_to_keep(&catalog, now.earliest, self.retention) else { return Ok(()) };
 
         // A node without the key may be misconfigured, and must not delete what the others can restore.
