@@ -243,11 +243,11 @@ async fn a_failing_archive_shows_in_the_metrics_and_in_doctor() {
     let unmounted = archive.root.path().join("unmounted");
     fs::rename(&archive.location, &unmounted).unwrap();
     node.kv().put(PutRequest::new("key", "")).await.unwrap();
-    until_failing(1.0, &["PROBLEM", "member 1 (Backup)", "can't write to"]).await;
+    until_failing(1.0, &["PROBLEM", "member 1 (Backup)", "mount or create"]).await;
     assert!(scrape(node.port + 2)["quorate_archive_lag_seconds{node=\"1\"}"] > 0.0);
 
     fs::rename(&unmounted, &archive.location).unwrap();
-    until_failing(0.0, &["the archive of member 1", "up to date"]).await;
+    until_failing(0.0, &["no node reports a problem with the archive"]).await;
     archive.until_current(node).await;
 
     fs::rename(&archive.location, &unmounted).unwrap();

@@ -153,7 +153,7 @@ impl Segments {
         });
         if is_foreign {
             let why = self.objects.client.foreign(Name::Segment(name));
-            return Err(Error::Backup(format!("{why}. The log can be read up to index {}", self.last)));
+            return Err(ends_at(self.last, &why.to_string()));
         }
 
         self.last = name.last;
@@ -182,10 +182,14 @@ impl Segments {
 
         let end = end_of(&self.catalog);
         if end < former_end {
-            self.gap = Some(Error::Backup(format!("{why}. The log can be read up to index {end}")));
+            self.gap = Some(ends_at(end, why));
         }
         self.objects = download_after(&self.objects.client, &self.catalog, self.last);
     }
+}
+
+fn ends_at(index: u64, why: &str) -> Error {
+    Error::Backup(format!("{why}. The log can be read up to index {index}, so choose that or an earlier one"))
 }
 
 fn download_after(client: &Client, catalog: &Catalog, index: u64) -> Download {

@@ -46,8 +46,8 @@ impl Overlap {
     pub(super) fn describe(&self, objects: &Objects, cluster: u64) -> String {
         let [earlier, later] = self.0.map(|name| objects.describe(cluster, Name::Segment(name)));
         format!(
-            "Two copies of one cluster have written different entries to {earlier} and {later}. To restore one copy's, \
-             move the other's objects away"
+            "Two copies of one cluster have written different entries to {earlier} and {later}, so neither \
+             is restored"
         )
     }
 }

@@ -13,6 +13,7 @@ use super::{
     catalog::{Catalog, Chain},
     download::{Client, Threads},
     names::{Kind, Name, cluster_folder, system_time},
+    objects::ReadError,
 };
 use crate::{
     error::{Error, Result},
@@ -241,6 +242,7 @@ impl Reader {
         let mut candidates: Vec<_> = self.listed().backups().collect();
         if let Some(index) = index {
             self.index_of(Moment::Index(index))?;
+            self.refuse_two_states_at(index)?;
             candidates.retain(|id| id.index <= index);
             candidates.reverse();
         }
@@ -274,6 +276,21 @@ impl Reader {
             Some(why) => Error::Backup(format!("{why}. No other full backup can take its place")),
             None => self.uncovered("nothing can be restored"),
         })
+    }
+
+    /// A copy of the cluster may have uploaded a full backup of `index` and no segment. Each then has a state there.
+    fn refuse_two_states_at(&self, index: u64) -> Result<()> {
+        let catalog = self.catalog_for(index)?;
+        for id in catalog.backups().filter(|id| id.index == index) {
+            let backup = match FullBackup::open(&self.client, &catalog, id) {
+                Err(ReadError::Unusable(_)) => continue,
+                opened => opened?,
+            };
+            if let Err(why) = backup.check_against(&catalog, id) {
+                return Err(Error::Backup(format!("index {index} cannot be restored: {why}")));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the entries after `index`, which was appended in `term` if that is known.

@@ -42,7 +42,8 @@ const RETRIES: usize = 3;
 const RETRY_TIME: Duration = Duration::from_secs(20);
 
 /// What to say first if an error has this text.
-const ADVICE: [(&str, &str); 9] = [
+const ADVICE: [(&str, &str); 10] = [
+    ("Connection refused", "check the endpoint, and that its service runs"),
     ("NoSuchBucket", "the bucket does not exist; create it, or correct its name"),
     ("InvalidAccessKeyId", "check the access key's id, in AWS_ACCESS_KEY_ID or the profile"),
     ("SignatureDoesNotMatch", "check the secret key, in AWS_SECRET_ACCESS_KEY or the profile"),

@@ -194,7 +194,10 @@ impl Uploader {
                  nothing. Mount its volume, or correct the location. {TO_BEGIN_ANEW}"
             ))
         } else if let Some(key) = other_key {
-            Err(format!("{}, so it uploads nothing. Add that key. {TO_BEGIN_ANEW}", self.lacks_key(key)))
+            Err(format!(
+                "{}, so it uploads nothing. Add that key, or another location if this cluster is a copy. {TO_BEGIN_ANEW}",
+                self.lacks_key(key)
+            ))
         } else {
             Ok(())
         };

@@ -7,29 +7,21 @@
 //! *marker* and then lists. It need not list again while the marker is its own, because any other writer replaces that first.
 //!
 //! Two uploads may still cross, which is a [fork](crate::archive::fork). The copy that goes on records it as a gap.
+//! So does a new leader with the segments that it cannot compare, since its log no longer has their entries.
 
-use std::{fs, path::PathBuf};
-
-use quorate_core::Index;
+use quorate_core::{EntryKind, Index};
 use quorate_runtime_tokio::{FeedError, FeedItem};
-use tracing::warn;
 
 use super::{Uploader, check::End, full::ATTEMPTS};
-use crate::{
-    archive::{
-        Segment,
-        catalog::Catalog,
-        fork::Overlap,
-        format::Fingerprint,
-        inventory::{Gap, Inventory},
-        names::SegmentName,
-        objects::ReadError,
-    },
-    env::{backup_file::blocking, partial::Partial},
+use crate::archive::{
+    Segment,
+    catalog::Catalog,
+    fork::Overlap,
+    format::Fingerprint,
+    inventory::{Gap, Inventory, Position},
+    names::SegmentName,
+    objects::ReadError,
 };
-
-/// Names the archive that this node must not write. Once the log is compacted, a start could not find that out again.
-const VERDICT_FILE: &str = "foreign-archive";
 
 /// Whose entries a segment has.
 #[derive(Clone, Copy)]
@@ -88,12 +80,13 @@ impl Uploader {
     pub(super) async fn compare_end(&self, end: &End) -> Result<(), String> {
         let origin = match end.segment() {
             _ if self.is_behind(end) => Origin::Foreign,
-            Some(name) => self.origin_of(name).await?,
+            Some(name) => self.origin_of_end(name, &end.catalog).await?,
             // An empty archive is nobody's.
             None if end.catalog.last_index().is_none() => Origin::Own,
             None => Origin::Unknown,
         };
 
+        self.state().is_end_unknown = matches!(origin, Origin::Unknown) && end.segment().is_some();
         let is_forked = match origin {
             Origin::Own => false,
             Origin::Foreign => true,
@@ -101,6 +94,30 @@ impl Uploader {
         };
         self.set_forked(is_forked).await?;
         self.record_forks(&end.catalog).await
+    }
+
+    /// Records a gap if the segments up to `last`, after which a new leader would go on, may be a copy's. Returns the
+    /// entry after which it goes on.
+    pub(super) async fn skip_unconfirmed(&self, end: &End, last: u64) -> Result<u64, String> {
+        let own = self.state().own;
+        let newest = self.inventory.known().newest().unwrap_or_default();
+        let after = Position { index: own.index.max(newest), ..own };
+        let Some(segment) = end.segment().filter(|segment| segment.last > after.index) else {
+            return Ok(last);
+        };
+
+        let what = format!(
+            "the entries {} to {} had left the log before this node could compare them with {}, so no restore is known \
+             to pass them. If a copy of this cluster has that location too, give it another",
+            after.index + 1,
+            segment.last,
+            self.objects.location()
+        );
+
+        // One entry is never uploaded, so that no restore goes on from those segments with this cluster's.
+        let skipped = last + 1;
+        self.record_gap(Gap { after, last: skipped }, &what).await?;
+        Ok(skipped)
     }
 
     /// Compares the segments of `catalog` that overlap, unless this node has done so before.
@@ -177,6 +194,21 @@ impl Uploader {
         Ok(Segment::untimed(runs))
     }
 
+    /// Also notes how far the archive is known to be this cluster's.
+    async fn origin_of_end(&self, last: SegmentName, catalog: &Catalog) -> Result<Origin, String> {
+        let origin = self.origin_of(last).await?;
+        let own = match origin {
+            Origin::Own => Some(last),
+            Origin::Foreign => None,
+            Origin::Unknown => self.noted_own().await.filter(|name| catalog.segments.contains_key(name)),
+        };
+
+        if let Some(own) = own {
+            self.note_own(own).await;
+        }
+        Ok(if own == Some(last) { Origin::Own } else { origin })
+    }
+
     async fn origin_of(&self, name: SegmentName) -> Result<Origin, String> {
         if let Some((_, origin)) = self.state().compared.filter(|(compared, _)| *compared == name) {
             return Ok(origin);
@@ -186,13 +218,18 @@ impl Uploader {
         }
 
         // The segment also has the fingerprint of the entry before its first.
-        let own = self.own_entries((name.first - 1).max(1), name.last).await;
-        let own = own.map_err(|error| error.to_string())?;
+        let first = (name.first - 1).max(1);
+        let own = self.own_entries(first, name.last).await.map_err(|error| error.to_string())?;
+
+        // The first entry of a term is the same in every copy, so a few such entries prove nothing.
+        let mut compared = own.runs.iter().flatten().take_while(|entry| entry.id.index.0 <= name.last);
+        let is_conclusive =
+            compared.any(|entry| entry.id.index.0 == first || entry.kind == EntryKind::Command);
 
         let origin = match self.objects.get_segment(self.cluster, name).await {
-            Ok(_) if own.runs.is_empty() => Origin::Unknown,
             Ok(segment) if segment.contradicts(&own) => Origin::Foreign,
-            Ok(_) => Origin::Own,
+            Ok(_) if is_conclusive => Origin::Own,
+            Ok(_) => Origin::Unknown,
             Err(ReadError::Unavailable(why)) => return Err(why),
             // No restore can pass this segment, so the later entries need a new full backup.
             Err(ReadError::Unusable(why)) => {
@@ -204,39 +241,5 @@ impl Uploader {
 
         self.state().compared = Some((name, origin));
         Ok(origin)
-    }
-
-    // ---- the stored verdict ----
-
-    /// Returns the file, and what it holds if it applies to this archive.
-    fn verdict(&self) -> Option<(PathBuf, String)> {
-        let dir = self.dir.as_ref().filter(|_| !self.objects.is_simulated())?;
-        Some((dir.join(VERDICT_FILE), format!("{:016x} {}\n", self.cluster, self.objects.location())))
-    }
-
-    async fn has_stored_verdict(&self) -> bool {
-        let Some((file, verdict)) = self.verdict() else { return false };
-        let compare = move || Ok(fs::read(file).is_ok_and(|found| found == verdict.as_bytes()));
-        blocking(compare).await.unwrap_or(false)
-    }
-
-    /// Records the verdict, and fails if it is a fork.
-    async fn set_forked(&self, is_forked: bool) -> Result<(), String> {
-        let was_forked = self.has_stored_verdict().await;
-        if was_forked != is_forked
-            && let Some((file, verdict)) = self.verdict()
-        {
-            let store = move || {
-                let partial = Partial::create(&file)?;
-                partial.write(if is_forked { verdict.as_bytes() } else { &[] })?;
-                partial.finish()?.publish(&file)
-            };
-            if let Err(error) = blocking(store).await {
-                warn!(node = %self.raft.id(), %error, "can't record whether the archive is this cluster's");
-            }
-        }
-
-        self.state().is_forked = is_forked;
-        self.refuse_fork()
     }
 }

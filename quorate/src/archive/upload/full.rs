@@ -110,6 +110,10 @@ impl Uploader {
     }
 
     pub(super) async fn back_up(&self, least: u64, host: &dyn Host) -> Result<(), String> {
+        // The manifest names its last entry, so the log must still have that.
+        let is_in_log = self.own_entry(least).await.map_err(failed)?.is_some();
+        let least = if is_in_log { least } else { self.raft.progress().borrow().applied.0 };
+
         let (snapshot, state) = self.raft.state_for_backup(Index(least)).await.map_err(failed)?;
         self.send_backup(&snapshot, state, host).await
     }

@@ -95,7 +95,13 @@ impl Uploader {
             Some(start) => self.inventory.known().follow(&end.catalog, start),
             None => Position::at(self.raft.progress().borrow().commit.0),
         };
+        if end.start.is_none() {
+            // One from an earlier term may be on its way, and no segment will continue it.
+            self.require_backup(start.index);
+        }
+
         let index = end.index().unwrap_or_default().max(start.index);
+        let index = self.skip_unconfirmed(&end, index).await?;
         let previous = self.own_entry(index).await.map_err(|error| error.to_string())?;
 
         let mut state = self.state();
@@ -175,8 +181,8 @@ impl Uploader {
                 }
                 FeedItem::Gap { from, to, .. } => {
                     let what = format!(
-                        "the entries {from} to {to} had left the log before they could be uploaded, so those moments \
-                         cannot be restored"
+                        "the entries {from} to {to} had left the log before they could be uploaded, so no restore \
+                         can pass them"
                     );
 
                     // The inventory must have the gap before any later entry counts as restorable.
@@ -225,6 +231,7 @@ impl Uploader {
         }
 
         self.times.forget_through(last);
+        self.note_own(name).await;
         let mut state = self.state();
         state.end = Position { index: last, time: time.max(state.end.time) };
         state.known.insert(name);

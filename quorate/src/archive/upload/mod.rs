@@ -8,7 +8,7 @@
 //! | `times` | Records when entries are committed |
 //! | `check` | Finds out whether the location is the cluster's archive, and where that ends |
 //! | `audit` | Compares all of it with the inventory, and records losses |
-//! | `fork` | Notices a copy of the cluster that writes to the same archive |
+//! | `fork`, `notes` | Notice a copy of the cluster that writes to the same archive |
 //! | `log`, `full` | Upload new entries, and full backups |
 //! | `enroll` | Reads a full backup back, and adds it to the inventory |
 //! | `prune` | Deletes what is older than the retention |
@@ -20,6 +20,7 @@ mod enroll;
 mod fork;
 mod full;
 mod log;
+mod notes;
 mod progress;
 mod prune;
 mod times;
@@ -120,6 +121,10 @@ struct State {
     end: Position,
     /// A listing has shown that up to here, so the next one begins here.
     listed: Position,
+    /// Up to here, those entries are known to be this cluster's, and not a copy's.
+    own: Position,
+    /// The last check could not tell whose the archive's last segment is.
+    is_end_unknown: bool,
     audit: Option<audit::Cursor>,
     /// When a check is due before the usual time.
     recheck_at: Option<Instant>,

@@ -17,6 +17,8 @@ const MIN_GRACE: Duration = Duration::from_secs(5);
 const ADVICE: &str =
     "Check the bucket or the directory, and that all nodes have the same location, keys and credentials";
 
+const FORK_ADVICE: &str = "Find out which cluster is the copy. Each needs an archive of its own";
+
 /// The parts of the work, each of which can fail by itself.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Job {
@@ -34,11 +36,12 @@ pub(crate) struct Progress {
     pub(crate) lag: Option<Duration>,
     /// What is wrong, if anything.
     pub(crate) error: Option<String>,
+    advice: &'static str,
 }
 
 impl Progress {
     pub(crate) fn problem(&self) -> Option<Problem> {
-        Some(Problem::new(ProblemKind::Backup, self.error.clone()?, ADVICE))
+        Some(Problem::new(ProblemKind::Backup, self.error.clone()?, self.advice))
     }
 }
 
@@ -65,19 +68,24 @@ impl Uploader {
         let error = state.errors.values().next().cloned();
 
         let all: Vec<String> = [lagging, lacking, error, loss].into_iter().flatten().collect();
-        Progress { lag, error: (!all.is_empty()).then(|| all.join("; ")) }
+        let advice = if state.is_forked { FORK_ADVICE } else { ADVICE };
+        Progress { lag, error: (!all.is_empty()).then(|| all.join("; ")), advice }
     }
 
     /// Returns the moments to which a restore is known to work.
     pub(crate) fn restorable(&self) -> Vec<Range> {
         let inventory = self.inventory.known();
         let state = self.state();
-        if !state.is_usable() {
+
+        // If the archive has become a copy's, that deletes old objects, and no leader of this cluster records it.
+        let may_be_foreign = state.is_end_unknown && !state.has_taken_over;
+        if !state.is_usable() || may_be_foreign {
             return Vec::new();
         }
 
-        let index = state.end.index.max(inventory.newest().unwrap_or_default());
-        inventory.ranges(self.cluster, Position { index, ..state.end })
+        let end = if state.own.index < state.end.index { state.own } else { state.end };
+        let index = end.index.max(inventory.newest().unwrap_or_default());
+        inventory.ranges(self.cluster, Position { index, ..end })
     }
 
     /// Records the outcome of a job. Only a change is logged, because it may fail every second for days.

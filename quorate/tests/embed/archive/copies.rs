@@ -174,11 +174,71 @@ async fn a_restore_chooses_neither_side_of_a_fork() {
     assert_fails(archive.verify(), "Two copies of one cluster");
     assert_eq!(count_at(&archive, Moment::Index(ends(&archive)[0])).unwrap(), 0);
 
-    // This is the error's advice.
     for object in place.objects("log").iter().filter(|object| !own.contains(object)) {
         fs::remove_file(object).unwrap();
     }
     assert_eq!(count_at(&archive, Moment::End).unwrap(), 5);
+}
+
+/// Starts a node that keeps no entry from before its snapshot.
+async fn forgetful(place: &Place, archive: Archive) -> Node<Counter> {
+    let builder = place.builder().archive(archive).config(|config| config.snapshots.keep_entries = 0);
+    within(builder.start(Counter::default())).await.unwrap()
+}
+
+/// Stops a node with an empty log.
+async fn stop_compacted(node: Node<Counter>) {
+    let last = node.raft().progress().borrow().last.0;
+    until(async || {
+        let _may_be_too_soon = node.raft().snapshot().await;
+        node.raft().status().await.unwrap().raft.base.index.0 >= last
+    })
+    .await;
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_node_without_its_log_knows_its_own_segments() {
+    let place = Place::new();
+    let node = forgetful(&place, place.archive()).await;
+    write(&node, &[1, 1]).await;
+    stop_compacted(node).await;
+
+    let node = forgetful(&place, place.archive()).await;
+    write(&node, &[1]).await;
+    assert!(!has_problem(&node, ProblemKind::Backup).await);
+    place.archive().verify().unwrap();
+}
+
+#[tokio::test]
+async fn a_copy_without_its_log_neither_names_nor_continues_the_originals_segments() {
+    // The copy's snapshot is at the archive's last entry, or beyond it.
+    for lead in [0, 20] {
+        let (place, other) = twins().await;
+        let original = place.counter(place.archive()).await;
+        let index = write(&original, &[1; 3]).await;
+        original.shutdown().await;
+        let end = ends(&place.archive())[0];
+
+        let copy = forgetful(&other, other.archive()).await;
+        while copy.raft().progress().borrow().last.0 < end + lead {
+            copy.propose(1000).await.unwrap();
+        }
+        stop_compacted(copy).await;
+
+        let copy = forgetful(&other, place.archive()).await;
+        until_problem(&copy, "before this node could compare them").await;
+        let last = write(&copy, &[1000]).await;
+
+        let named = copy.status().await.restorable;
+        for index in named.iter().flat_map(|range| range.first_index..=range.last_index) {
+            assert_eq!(count_at(&place.archive(), Moment::Index(index)).unwrap() % 1000, 0, "{index}");
+        }
+        assert_eq!(count_at(&place.archive(), Moment::Index(index)).unwrap(), 3);
+        for count in (index..=last).flat_map(|index| count_at(&place.archive(), Moment::Index(index))) {
+            assert!(count == 3 || count % 1000 == 0, "{count}");
+        }
+    }
 }
 
 #[tokio::test]
@@ -199,4 +259,9 @@ async fn a_full_backup_of_a_copy_is_passed_over() {
 
     assert_eq!(count_at(&place.archive(), Moment::End).unwrap(), 50);
     assert_fails(place.archive().verify(), "two copies of one cluster");
+
+    // The copy's status has named that index too.
+    let name = other.objects("full").pop().unwrap();
+    let index = name.file_name().unwrap().to_str().unwrap()[..20].parse().unwrap();
+    assert_fails(count_at(&place.archive(), Moment::Index(index)), "two copies of one cluster");
 }

@@ -27,6 +27,10 @@ Examples:
   quorate archive log /mnt/archive --key /orders/17
   quorate restore /mnt/archive --until 2027-01-04T09:30:00Z --data ./restored";
 
+/// What follows a problem, depending on whether the last entry can be restored.
+const OLD_DAMAGE: &str = "The last entry can still be restored, and the problem ends with the retention";
+const NEW_DAMAGE: &str = "If the key is right and the cluster still runs, `quorate cluster reset-backups` makes it take a new full backup";
+
 /// `quorate archive`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -123,7 +127,10 @@ fn check(source: &Source, list_only: bool) -> Result {
             text.extend([format!("objects    {}\n", problem.as_ref().map_or(verdict, |_| "PROBLEM"))]);
             client::print(text.as_bytes())?;
         }
-        first_problem = first_problem.or(problem);
+
+        let restores_end = ranges.last().is_some_and(|range| range.last_index == reader.last_index());
+        let advice = if restores_end { OLD_DAMAGE } else { NEW_DAMAGE };
+        first_problem = first_problem.or(problem.map(|problem| format!("{problem}. {advice}")));
     }
     first_problem.map_or(Ok(()), |problem| Err(Failure::new(problem)))
 }

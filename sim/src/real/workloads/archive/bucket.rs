@@ -60,12 +60,17 @@ impl Service {
         let faults = Faults {
             run: run.clone(),
             rate: rng.pick(&[0.0, 0.05, 0.2, 0.4]),
-            latency: rng.pick(&[2_000, 20_000, 150_000]),
+            latency: quirks.latency,
             rng: Mutex::new(rng),
             down_until: Mutex::default(),
             has_pruned: Flag::default(),
         };
         Self { store: Arc::default(), quirks, faults: Some(Arc::new(faults)) }
+    }
+
+    /// Returns the same bucket, as another site with faults of its own sees it.
+    pub(super) fn at_another_site(&self, run: &Arc<Run>) -> Self {
+        Self { store: self.store.clone(), ..Self::new(run, self.quirks) }
     }
 
     pub(super) fn archive(&self) -> Archive {
@@ -95,6 +100,13 @@ impl Service {
     /// Returns `true` with this probability, until the faults stop.
     fn happens(&self, probability: f64) -> bool {
         self.faults.as_ref().is_some_and(|it| !it.run.calm.is_set() && lock(&it.rng).chance(probability))
+    }
+
+    /// Makes every call fail for this many µs.
+    pub(super) fn go_down(&self, length: u64) {
+        if let Some(faults) = &self.faults {
+            *lock(&faults.down_until) = faults.run.now() + length;
+        }
     }
 
     pub(super) fn has_pruned(&self) -> bool {

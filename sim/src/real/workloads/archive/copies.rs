@@ -1,17 +1,17 @@
 //! A cluster is stopped and its disks are copied. Then both start, with the same id and the same archive.
 //!
 //! - `status`: An index that a status has named restores the state of that node's cluster. Only a fork may refuse it.
-//! - `liveness`: In the end, each node either says that it uploads nothing, or names what restores up to its last entry.
-//!   If both clusters still run, one of them archives.
+//! - `liveness`: In the end, a cluster either says that it uploads nothing, or each node names what restores up to its last entry.
+//!   Both may stop, if one has the last segment and the other a later full backup.
 
 use std::{sync::Arc, time::Duration};
 
-use quorate::{Status, archive::Range, history::Moment};
+use quorate::{Problem, Status, archive::Range, history::Moment};
 
 use super::{
     Auditor, Facts,
     bucket::Service,
-    claims::{PAUSE, status, unfounded},
+    claims::{PAUSE, status, unfounded, write_for_followers},
     deploy,
     quirks::Quirks,
     start_clients,
@@ -37,36 +37,39 @@ struct Cluster {
     claimed: Vec<u64>,
 }
 
-pub(super) async fn play(run: Arc<Run>, mut plan: Plan) {
-    // A node can tell whose entries a segment has only while its log has them.
-    plan.snapshots.keep_entries = 1 << 20;
-    plan.host_faults.clear();
-
+pub(super) async fn play(run: Arc<Run>, plan: Plan) {
     let mut rng = run.rng(Purpose::Operator);
     let quirks = Quirks {
         harms_objects: false,
         is_unmounted_at_times: false,
         page: 20,
+        // Slow uploads cross more often.
+        latency: rng.pick(&[20_000, 150_000, 400_000]),
         ..Quirks::draw(&mut rng, true)
     };
     let retention = Duration::from_secs(rng.pick(&[7, 14, 140, 3600]));
     let service = Service::new(&run, quirks);
-    let archive = service.archive().interval(Duration::from_millis(100)).retention(retention);
+    let sites = [service.clone(), service.at_another_site(&run)];
+    let [archive, same_archive] =
+        sites.each_ref().map(|site| site.archive().interval(Duration::from_millis(100)).retention(retention));
 
     let world = World::new(&run, plan);
-    let auditor = deploy(&world, archive.clone(), Facts::default());
+    let auditor = deploy(&world, archive, Facts::default());
     let original = Cluster { world: world.clone(), auditor, claimed: Vec::new() };
     world.until_formed().await;
     world.within_limit("the archive has not begun", original.until_archived()).await;
     world.within_limit("the nodes have not shut down", shut_down(&world)).await;
 
-    // Their uploads cross most often if they start together. The wait outlasts each host's downtime.
+    // The wait outlasts each host's downtime.
     let [delay, copy_delay] = [(); 2].map(|()| world.plan.downtime + rng.pick(&[0, 0, 0, 2_000_000]));
     let copied = world.copy(copy_delay);
-    let auditor = deploy(&copied, archive, lock(&original.auditor.facts).clone());
+    let auditor = deploy(&copied, same_archive, lock(&original.auditor.facts).clone());
     world.hosts.iter().for_each(|host| lock(&host.state).away_until = run.now() + delay);
     let mut clusters = vec![original, Cluster { world: copied, auditor, claimed: Vec::new() }];
 
+    // Their uploads cross most often if both have been waiting for the bucket. One that waits longer compacts its log.
+    let outage = delay.max(copy_delay) + rng.pick(&[0, 3_000_000, 3_000_000]);
+    sites.iter().for_each(|site| site.go_down(outage + rng.pick(&[0, 0, 0, 8_000_000])));
     sleep(delay).await;
     world.start_faults();
     let done = Arc::new(Flag::default());
@@ -121,8 +124,7 @@ async fn until_settled(clusters: &[Cluster], service: &Service) {
             claims.extend(cluster.settled_claims(service, *last).await);
         }
 
-        let stopped = claims.iter().filter(|ranges| ranges.is_empty()).count();
-        if claims.len() == clusters.len() && stopped < 2 {
+        if claims.len() == clusters.len() {
             for (cluster, ranges) in clusters.iter().zip(&claims) {
                 cluster.auditor.restore_ends(&service.copy(), ranges);
                 cluster.world.run.add_named(STOPPED, ranges.is_empty().into());
@@ -177,16 +179,28 @@ impl Cluster {
     /// Returns what a node names, once all agree that they upload nothing, or all name what is there up to `last`.
     async fn settled_claims(&self, service: &Service, last: u64) -> Option<Vec<Range>> {
         let mut statuses = self.statuses().await;
-        let has_stopped = |status: &Status| {
-            status.restorable.is_empty()
-                && status.problems.iter().any(|it| it.what.contains("nothing is uploaded"))
+
+        // The copy that goes on may have deleted all of this one's objects.
+        let says_so = |problem: &Problem| {
+            ["nothing is uploaded", "uploads nothing"].iter().any(|it| problem.what.contains(it))
         };
+        let has_stopped = statuses.iter().all(|status| status.restorable.is_empty())
+            && statuses
+                .iter()
+                .any(|status| status.archive_lag.is_some() && status.problems.iter().any(says_so));
+
         let is_current = |status: &Status| {
             status.restorable.last().is_some_and(|range| range.last_index >= last)
                 && unfounded(&status.restorable, &service.copy()).is_none()
         };
 
-        let is_settled = statuses.iter().all(has_stopped) || statuses.iter().all(is_current);
+        if !statuses.iter().all(is_current)
+            && statuses.iter().any(|it| it.archive_lag.is_some() && is_current(it))
+        {
+            write_for_followers(&self.world).await;
+        }
+
+        let is_settled = has_stopped || statuses.iter().all(is_current);
         statuses.pop().filter(|_| is_settled).map(|status| status.restorable)
     }
 }

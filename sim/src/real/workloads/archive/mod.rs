@@ -45,7 +45,7 @@ use crate::{
             node::AnyNode,
             operator,
             plan::{CLOCK_ERROR, Plan},
-            world::World,
+            world::{Running, World},
         },
     },
     rng::{Purpose, Rng},
@@ -206,17 +206,25 @@ async fn client(world: Arc<World>) {
     loop {
         sleep(rng.exponential(THINK)).await;
         let Some(running) = world.any_running(&mut rng) else { continue };
-        let command = Command::Write(rng.next());
-
-        let propose = async {
-            match world.plan.has_tables {
-                true => running.node.typed::<Tables<OnTables<true>>>().propose(command).await.map(drop),
-                false => running.node.typed::<InMemory<true>>().propose(command).await,
-            }
-        };
-        let result = running.process.ended.unless(propose).await;
+        let result = write(&world, &running, rng.next()).await;
         world.run.add_named(PANICKED, matches!(result, Some(Err(Error::Panicked { .. }))).into());
     }
+}
+
+/// Returns `None` if the process ends first.
+async fn write(
+    world: &World,
+    Running { node, process, .. }: &Running,
+    number: u64,
+) -> Option<Result<(), Error>> {
+    let command = Command::Write(number);
+    let propose = async {
+        match world.plan.has_tables {
+            true => node.typed::<Tables<OnTables<true>>>().propose(command).await.map(drop),
+            false => node.typed::<InMemory<true>>().propose(command).await,
+        }
+    };
+    process.ended.unless(propose).await
 }
 
 /// Records the steps of one replica.

@@ -27,6 +27,8 @@ pub(super) struct Quirks {
     /// The number of objects in a page of a listing.
     pub(super) page: usize,
     pub(super) has_slow_link: bool,
+    /// The longest time that a call takes, in µs.
+    pub(super) latency: u64,
     /// The share of deletions that fail half way.
     pub(super) refused_deletions: f64,
     /// Objects are lost and truncated.
@@ -42,6 +44,7 @@ impl Quirks {
         Self {
             page: if harms_objects { rng.pick(&[20, 1000]) } else { rng.pick(&[1, 3, 1000]) },
             has_slow_link: rng.chance(0.2),
+            latency: rng.pick(&[2_000, 20_000, 150_000]),
             refused_deletions: rng.pick(&[0.0, 0.0, 0.5, 1.0]),
             harms_objects,
             is_unmounted_at_times: rng.chance(0.2),
