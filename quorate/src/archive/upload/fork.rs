@@ -106,6 +106,16 @@ impl Uploader {
             return Ok(last);
         };
 
+        // At least one entry is never uploaded, so that no restore goes on from those segments with this cluster's.
+        let mut skipped = last + 1;
+        if skipped <= self.raft.progress().borrow().commit.0 {
+            // Those that have left the log belong to the same loss.
+            let next = self.raft.subscribe(Index(skipped)).max_bytes(1).next().await;
+            if let FeedItem::Gap { to, .. } = next.map_err(|error| error.to_string())? {
+                skipped = to.0;
+            }
+        }
+
         let what = format!(
             "the entries {} to {} had left the log before this node could compare them with {}, so no restore is known \
              to pass them. If a copy of this cluster has that location too, give it another",
@@ -113,9 +123,6 @@ impl Uploader {
             segment.last,
             self.objects.location()
         );
-
-        // One entry is never uploaded, so that no restore goes on from those segments with this cluster's.
-        let skipped = last + 1;
         self.record_gap(Gap { after, last: skipped }, &what).await?;
         Ok(skipped)
     }

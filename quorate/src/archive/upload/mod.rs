@@ -1,7 +1,7 @@
 //! [`Uploader`]: keeps the archive of a running node's cluster (decision 63).
 //!
-//! Committed entries are the same on every node, and no segment or backup ever changes. So the leader needs no lock, and a deposed one
-//! does no harm. Nothing here makes the node wait: entries that the bucket does not take in time leave a gap.
+//! Committed entries are the same on every node, and no segment or backup ever changes. So the leader needs no lock, and a
+//! deposed one does no harm. Nothing here makes the node wait: entries that the bucket does not take in time leave a gap.
 //!
 //! | Module | Job |
 //! | --- | --- |
