@@ -25,6 +25,8 @@ pub struct Segment {
     pub(super) previous: Option<Fingerprint>,
     /// The steps that had no effect on the uploader. The archive may end before their verdicts.
     pub(crate) failed: Vec<Step>,
+    /// The id of the leader that has uploaded it, as in the inventory. It is 0 in format 1.
+    pub(super) writer: u64,
     /// Its size in the archive.
     pub stored_bytes: u64,
 }
@@ -62,6 +64,8 @@ struct Header {
     previous: Option<Fingerprint>,
     #[prost(message, repeated, tag = "4")]
     failed: Vec<Step>,
+    #[prost(fixed64, tag = "5")]
+    writer: u64,
 }
 
 /// Encoded entries of one term.
@@ -153,6 +157,7 @@ impl Segment {
             marks: self.marks.clone(),
             previous: self.previous,
             failed: self.failed.clone(),
+            writer: self.writer,
         };
 
         let header = Bytes::from(header.encode_length_delimited_to_vec());
@@ -178,7 +183,8 @@ impl Segment {
             return Err("it does not have the entries that its name states".into());
         }
 
-        Ok(Self { runs, marks: header.marks, previous: header.previous, failed: header.failed, stored_bytes })
+        let Header { marks, previous, failed, writer, .. } = header;
+        Ok(Self { runs, marks, previous, failed, writer, stored_bytes })
     }
 }
 
@@ -222,12 +228,13 @@ mod tests {
             ],
             previous: Some(Fingerprint { term: 1, checksum: 9 }),
             failed: vec![Step { index: 6, position: 1 }],
+            writer: 3,
             stored_bytes: 0,
         };
         let encoded = Bytes::from(segment.encode().concat());
-        let expected = b"\x29\x0a\x04\x08\x02\x10\x0c\x0a\x04\x08\x03\x10\x06\
+        let expected = b"\x32\x0a\x04\x08\x02\x10\x0c\x0a\x04\x08\x03\x10\x06\
             \x12\x06\x08\x05\x10\x0a\x18\x04\x12\x04\x08\x07\x10\x0b\x1a\x07\x08\x01\x15\x09\0\0\0\
-            \x22\x04\x08\x06\x10\x01\
+            \x22\x04\x08\x06\x10\x01\x29\x03\0\0\0\0\0\0\0\
             \x01\x01\0\0\0a\x01\x01\0\0\0b\x01\x01\0\0\0c";
         assert_eq!(encoded, expected[..]);
 

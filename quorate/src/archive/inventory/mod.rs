@@ -5,16 +5,21 @@
 
 mod keeper;
 
+use std::mem;
+
 use super::{
     Range,
     catalog::Catalog,
-    names::{BackupId, cluster_folder, system_time},
+    names::{BackupId, SegmentName, cluster_folder, system_time},
 };
 
 pub(crate) use keeper::Keeper;
 
 /// Each change replaces the whole inventory, so it lists at most this many full backups, and as many gaps.
 const MAX_ITEMS: usize = 256;
+
+/// A node needs the writer of the archive's last segment, which is among the last few.
+const MAX_WRITERS: usize = 32;
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Inventory {
@@ -36,6 +41,22 @@ pub(crate) struct Inventory {
     /// The members that have a directory of scheduled backups.
     #[prost(uint64, repeated, tag = "6")]
     pub(crate) directories: Vec<u64>,
+    /// Oldest first.
+    #[prost(message, repeated, tag = "7")]
+    pub(super) writers: Vec<Writer>,
+}
+
+/// A leader that has begun to upload. It is recorded before its first segment, and each of those has its id.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(super) struct Writer {
+    /// Tells it from the leader that a copy of the cluster has in the same term.
+    #[prost(fixed64, tag = "1")]
+    pub(super) id: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) term: u64,
+    /// The end of the last segment before its own, if it has found that to be the cluster's.
+    #[prost(message, optional, tag = "3")]
+    pub(super) after: Option<Position>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -83,6 +104,10 @@ pub(super) struct Loss {
 impl Position {
     pub(super) const fn at(index: u64) -> Self {
         Self { index, time: 0 }
+    }
+
+    pub(super) const fn end_of(segment: SegmentName) -> Self {
+        Self { index: segment.last, time: segment.time }
     }
 }
 
@@ -152,6 +177,21 @@ impl Inventory {
     }
 
     // ---- changes ----
+
+    /// Forgets what the backups should hold. It stays true who has written them.
+    pub(crate) fn reset(&mut self) {
+        *self = Self { writers: mem::take(&mut self.writers), ..Self::default() };
+    }
+
+    /// Adds a writer, unless its term has one.
+    pub(super) fn add_writer(&mut self, writer: Writer) {
+        if self.writers.iter().all(|other| other.term != writer.term) {
+            self.writers.push(writer);
+        }
+        if self.writers.len() > MAX_WRITERS {
+            self.writers.remove(0);
+        }
+    }
 
     /// Adds a backup up to which the log is known to be whole.
     pub(super) fn add_backup(&mut self, backup: Backup) {
@@ -271,10 +311,12 @@ mod tests {
             directories: vec![8],
             gaps: vec![Gap { after: Position { index: 9, time: 10 }, last: 11 }],
             backups: vec![backup(1)],
+            writers: vec![Writer { id: 12, term: 13, after: Some(Position::at(14)) }],
         };
         let expected =
             b"\x0a\x01l\x12\x13\x0a\x0b\x08\x01\x10\x01\x18\x01\x25\x02\0\0\0\x10\x03\x18\x04\x20\x05\
-            \x1a\x08\x0a\x04\x08\x09\x10\x0a\x10\x0b\x20\x06\x2a\x05\x0a\x01w\x10\x07\x32\x01\x08";
+            \x1a\x08\x0a\x04\x08\x09\x10\x0a\x10\x0b\x20\x06\x2a\x05\x0a\x01w\x10\x07\x32\x01\x08\
+            \x3a\x0f\x09\x0c\0\0\0\0\0\0\0\x10\x0d\x1a\x02\x08\x0e";
         assert_eq!(inventory.encode_to_vec(), expected);
     }
 }

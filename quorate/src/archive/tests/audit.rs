@@ -221,6 +221,38 @@ async fn a_segment_of_a_copy_that_arrives_late_is_found() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_follower_that_has_caught_up_by_a_snapshot_continues_the_archive() {
+    let archive = Archive::on(Arc::new(Memory::default()), Arc::new(Plaintext));
+    let shared = archive.clone();
+    let start = move |builder: Builder, _| {
+        builder.archive(shared.clone()).config(|config| config.snapshots.keep_entries = 0).start(Brittle)
+    };
+    let mut cluster = Cluster::start_with(3, start).await.unwrap();
+    sleep(10 * SECOND).await;
+
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    cluster.stop(follower).await;
+    for _ in 0..20 {
+        cluster.node(leader).propose(false).await.unwrap();
+    }
+    sleep(60 * SECOND).await;
+    cluster.node(leader).raft().snapshot().await.unwrap();
+    let last = cluster.node(leader).raft().progress().borrow().last;
+
+    cluster.restart([follower]).await.unwrap();
+    let node = cluster.node(follower);
+    assert!(node.raft().status().await.unwrap().raft.base.index >= last);
+    cluster.node(leader).raft().transfer_leadership(Some(node.id())).await.unwrap();
+    sleep(10 * SECOND).await;
+
+    let status = node.status().await;
+    assert_eq!((status.problem, status.restorable.len()), (None, 1));
+    assert!(status.archive_lag.is_some() && status.restorable[0].last_index > last.0);
+    archive.verify().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn followers_soon_report_a_directory_that_is_not_shared() {
     let start = |builder: Builder, _| {
         builder.archive(Archive::on(Arc::new(Memory::default()), Arc::new(Plaintext))).start(Brittle)

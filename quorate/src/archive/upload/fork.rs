@@ -7,30 +7,17 @@
 //! *marker* and then lists. It need not list again while the marker is its own, because any other writer replaces that first.
 //!
 //! Two uploads may still cross, which is a [fork](crate::archive::fork). The copy that goes on records it as a gap.
-//! So does a new leader with the segments that it cannot compare, since its log no longer has their entries.
+//! So does a new leader with the segments whose [origin](super::origin) it cannot tell.
 
-use quorate_core::{EntryKind, Index};
-use quorate_runtime_tokio::{FeedError, FeedItem};
+use quorate_core::Index;
+use quorate_runtime_tokio::FeedItem;
 
-use super::{Uploader, check::End, full::ATTEMPTS};
+use super::{Uploader, check::End, full::ATTEMPTS, origin::Origin};
 use crate::archive::{
-    Segment,
     catalog::Catalog,
     fork::Overlap,
-    format::Fingerprint,
     inventory::{Gap, Inventory, Position},
-    names::SegmentName,
-    objects::ReadError,
 };
-
-/// Whose entries a segment has.
-#[derive(Clone, Copy)]
-pub(super) enum Origin {
-    Own,
-    Foreign,
-    /// It cannot be read, or its entries have left this node's log.
-    Unknown,
-}
 
 impl Uploader {
     /// Checks, before an upload that has had this many `failures`, that no copy has written since the last one.
@@ -80,13 +67,13 @@ impl Uploader {
     pub(super) async fn compare_end(&self, end: &End) -> Result<(), String> {
         let origin = match end.segment() {
             _ if self.is_behind(end) => Origin::Foreign,
-            Some(name) => self.origin_of_end(name, &end.catalog).await?,
+            Some(name) => self.origin_of_end(name, end).await?,
             // An empty archive is nobody's.
             None if end.catalog.last_index().is_none() => Origin::Own,
             None => Origin::Unknown,
         };
 
-        self.state().is_end_unknown = matches!(origin, Origin::Unknown) && end.segment().is_some();
+        self.state().is_end_unknown = origin == Origin::Unknown && end.segment().is_some();
         let is_forked = match origin {
             Origin::Own => false,
             Origin::Foreign => true,
@@ -149,7 +136,7 @@ impl Uploader {
         let indexes = fork.indexes();
         let (first, last) = indexes.clone().into_inner();
         let what = format!(
-            "a copy of this cluster has written to {}, so the moments from index {first} to {last} cannot be restored. \
+            "a copy of this cluster has written to {}, so the moments that both have written cannot be restored. \
              Give the copy another location",
             self.objects.location(),
         );
@@ -177,76 +164,5 @@ impl Uploader {
              reset-backups` for it",
             self.objects.location()
         ))
-    }
-
-    /// Returns this node's entry at `index`, if it still has it.
-    pub(super) async fn own_entry(&self, index: u64) -> Result<Option<Fingerprint>, FeedError> {
-        let FeedItem::Entries(entries) = self.raft.subscribe(Index(index)).max_bytes(1).next().await? else {
-            return Ok(None);
-        };
-        Ok(entries.runs().iter().flatten().find(|entry| entry.id.index.0 == index).map(Fingerprint::of))
-    }
-
-    /// Returns this node's entries from `first` to at least `last`, as far as it still has them.
-    async fn own_entries(&self, first: u64, last: u64) -> Result<Segment, FeedError> {
-        let mut feed = self.raft.subscribe(Index(first));
-        let mut runs = Vec::new();
-
-        while feed.position().0 <= last {
-            match feed.next().await? {
-                FeedItem::Entries(entries) => runs.extend_from_slice(entries.runs()),
-                FeedItem::Gap { .. } => runs.clear(),
-            }
-        }
-        Ok(Segment::untimed(runs))
-    }
-
-    /// Also notes how far the archive is known to be this cluster's.
-    async fn origin_of_end(&self, last: SegmentName, catalog: &Catalog) -> Result<Origin, String> {
-        let origin = self.origin_of(last).await?;
-        let own = match origin {
-            Origin::Own => Some(last),
-            Origin::Foreign => None,
-            Origin::Unknown => self.noted_own().await.filter(|name| catalog.segments.contains_key(name)),
-        };
-
-        if let Some(own) = own {
-            self.note_own(own).await;
-        }
-        Ok(if own == Some(last) { Origin::Own } else { origin })
-    }
-
-    async fn origin_of(&self, name: SegmentName) -> Result<Origin, String> {
-        if let Some((_, origin)) = self.state().compared.filter(|(compared, _)| *compared == name) {
-            return Ok(origin);
-        }
-        if !self.objects.has_key(name.key) {
-            return Ok(Origin::Unknown);
-        }
-
-        // The segment also has the fingerprint of the entry before its first.
-        let first = (name.first - 1).max(1);
-        let own = self.own_entries(first, name.last).await.map_err(|error| error.to_string())?;
-
-        // The first entry of a term is the same in every copy, so a few such entries prove nothing.
-        let mut compared = own.runs.iter().flatten().take_while(|entry| entry.id.index.0 <= name.last);
-        let is_conclusive =
-            compared.any(|entry| entry.id.index.0 == first || entry.kind == EntryKind::Command);
-
-        let origin = match self.objects.get_segment(self.cluster, name).await {
-            Ok(segment) if segment.contradicts(&own) => Origin::Foreign,
-            Ok(_) if is_conclusive => Origin::Own,
-            Ok(_) => Origin::Unknown,
-            Err(ReadError::Unavailable(why)) => return Err(why),
-            // No restore can pass this segment, so the later entries need a new full backup.
-            Err(ReadError::Unusable(why)) => {
-                let gap = Gap { after: self.position_before(name.first), last: name.last };
-                self.record_gap(gap, &why).await?;
-                Origin::Unknown
-            }
-        };
-
-        self.state().compared = Some((name, origin));
-        Ok(origin)
     }
 }

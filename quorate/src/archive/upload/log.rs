@@ -7,7 +7,7 @@ use quorate_core::{Index, RoleKind, Run};
 use quorate_runtime_tokio::{Feed, FeedError, FeedItem};
 use tokio::time::{Instant, sleep};
 
-use super::{Host, Uploader, fork::Origin, progress::Job};
+use super::{Host, Uploader, origin::Origin, progress::Job};
 use crate::{
     archive::{
         Segment,
@@ -35,6 +35,8 @@ struct Cursor {
     /// The entry before the feed's next, if this node still has it.
     previous: Option<Fingerprint>,
     last_upload: Option<Instant>,
+    /// This node's id as a writer, in this term.
+    writer: u64,
 }
 
 impl Uploader {
@@ -85,6 +87,8 @@ impl Uploader {
         let inventory = self.inventory.read().await;
         let inventory =
             inventory.map_err(|error| format!("can't confirm this node's leadership: {error}"))?;
+        let term = self.term_as_leader().ok_or("this node no longer leads")?;
+
         let end = self.list_end(&inventory).await?;
         self.catch_up(&end).await?;
         self.compare_end(&end).await?;
@@ -103,6 +107,7 @@ impl Uploader {
         let index = end.index().unwrap_or_default().max(start.index);
         let index = self.skip_unconfirmed(&end, index).await?;
         let previous = self.own_entry(index).await.map_err(|error| error.to_string())?;
+        let writer = self.record_writer(term, &end).await?;
 
         let mut state = self.state();
         state.end = Position { index, ..start };
@@ -111,7 +116,7 @@ impl Uploader {
         self.changed.notify_one();
 
         let feed = self.raft.subscribe(Index(index + 1));
-        Ok(Cursor { feed, previous, last_upload: None })
+        Ok(Cursor { feed, previous, last_upload: None, writer })
     }
 
     // ---- uploading ----
@@ -126,7 +131,7 @@ impl Uploader {
 
             cursor.last_upload = Some(Instant::now());
             let previous = cursor.previous.replace(last);
-            let segment = Segment { runs, previous, ..Segment::default() };
+            let segment = Segment { runs, previous, writer: cursor.writer, ..Segment::default() };
 
             let is_deposed = self.term_as_leader().is_none();
             if self.refuse_fork().and_then(|()| self.refuse_other_location()).is_err() {
@@ -231,7 +236,7 @@ impl Uploader {
         }
 
         self.times.forget_through(last);
-        self.note_own(name).await;
+        self.note_own(name);
         let mut state = self.state();
         state.end = Position { index: last, time: time.max(state.end.time) };
         state.known.insert(name);

@@ -8,7 +8,7 @@
 //! | `times` | Records when entries are committed |
 //! | `check` | Finds out whether the location is the cluster's archive, and where that ends |
 //! | `audit` | Compares all of it with the inventory, and records losses |
-//! | `fork`, `notes` | Notice a copy of the cluster that writes to the same archive |
+//! | `fork`, `origin`, `verdict` | Notice a copy of the cluster that writes to the same archive |
 //! | `log`, `full` | Upload new entries, and full backups |
 //! | `enroll` | Reads a full backup back, and adds it to the inventory |
 //! | `prune` | Deletes what is older than the retention |
@@ -20,10 +20,11 @@ mod enroll;
 mod fork;
 mod full;
 mod log;
-mod notes;
+mod origin;
 mod progress;
 mod prune;
 mod times;
+mod verdict;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -152,7 +153,7 @@ struct State {
     /// The segments from `listed` on that this node has seen or uploaded.
     known: BTreeSet<SegmentName>,
     /// The last segment that this node has uploaded or compared with its log, and the outcome.
-    compared: Option<(SegmentName, fork::Origin)>,
+    compared: Option<(SegmentName, origin::Origin)>,
     /// The overlaps that this node has compared.
     overlaps: BTreeSet<Overlap>,
     /// The marker that this node has stored, once it has compared the archive with its log after that.

@@ -11,7 +11,7 @@ use crate::{
 
 impl Operations {
     pub(crate) async fn reset_backups(&self) -> Result<()> {
-        self.inventory.update(&|inventory| *inventory = Inventory::default()).await
+        self.inventory.update(&Inventory::reset).await
     }
 
     /// Backups must not end unnoticed because a node has lost its settings.

@@ -24,9 +24,16 @@ async fn twins() -> (Place, Place) {
 
 /// Returns the index of the last of these writes, once the status names it.
 async fn write(node: &Node<Counter>, amounts: &[u64]) -> u64 {
+    // A full backup that is due could otherwise begin its range after them.
+    until_named(node).await;
     for amount in amounts {
         node.propose(*amount).await.unwrap();
     }
+    until_named(node).await
+}
+
+/// Waits until the status names the commit index, or a later one. Returns the former.
+async fn until_named(node: &Node<Counter>) -> u64 {
     let index = node.raft().progress().borrow().commit.0;
     until(async || node.status().await.restorable.last().is_some_and(|it| it.last_index >= index)).await;
     index
@@ -202,6 +209,8 @@ async fn a_node_without_its_log_knows_its_own_segments() {
     let place = Place::new();
     let node = forgetful(&place, place.archive()).await;
     write(&node, &[1, 1]).await;
+    node.reset_backups().await.unwrap();
+    write(&node, &[1]).await;
     stop_compacted(node).await;
 
     let node = forgetful(&place, place.archive()).await;
@@ -210,23 +219,47 @@ async fn a_node_without_its_log_knows_its_own_segments() {
     place.archive().verify().unwrap();
 }
 
+/// Lets the copy in `other` run with an archive of its own up to `index`, and starts it with that of `place`.
+async fn compacted_copy(other: &Place, index: u64, place: &Place) -> Node<Counter> {
+    let copy = forgetful(other, other.archive()).await;
+    until_named(&copy).await;
+    while copy.raft().progress().borrow().last.0 < index {
+        copy.propose(1000).await.unwrap();
+    }
+    stop_compacted(copy).await;
+    forgetful(other, place.archive()).await
+}
+
 #[tokio::test]
-async fn a_copy_without_its_log_neither_names_nor_continues_the_originals_segments() {
+async fn a_copy_without_its_log_knows_that_another_leader_has_written() {
     // The copy's snapshot is at the archive's last entry, or beyond it.
     for lead in [0, 20] {
         let (place, other) = twins().await;
         let original = place.counter(place.archive()).await;
-        let index = write(&original, &[1; 3]).await;
+        write(&original, &[1; 3]).await;
         original.shutdown().await;
-        let end = ends(&place.archive())[0];
+        let before = contents(&place.path("archive"));
 
-        let copy = forgetful(&other, other.archive()).await;
-        while copy.raft().progress().borrow().last.0 < end + lead {
-            copy.propose(1000).await.unwrap();
-        }
-        stop_compacted(copy).await;
+        let copy = compacted_copy(&other, ends(&place.archive())[0] + lead, &place).await;
+        until_problem(&copy, "nothing is uploaded").await;
+        copy.shutdown().await;
+        assert!(contents(&place.path("archive")) == before);
+    }
+}
 
-        let copy = forgetful(&other, place.archive()).await;
+#[tokio::test]
+async fn a_copy_of_a_running_leader_neither_names_nor_continues_what_it_cannot_compare() {
+    for lead in [0, 20] {
+        let (place, other) = (Place::new(), Place::new());
+        let original = place.counter(place.archive()).await;
+        write(&original, &[0]).await;
+        copy_dir(&place.path("data"), &other.path("data"));
+        place.add_objects_to(&other);
+
+        let index = write(&original, &[1; 9]).await;
+        original.shutdown().await;
+
+        let copy = compacted_copy(&other, ends(&place.archive())[0] + lead, &place).await;
         until_problem(&copy, "before this node could compare them").await;
         let last = write(&copy, &[1000]).await;
 
@@ -234,9 +267,9 @@ async fn a_copy_without_its_log_neither_names_nor_continues_the_originals_segmen
         for index in named.iter().flat_map(|range| range.first_index..=range.last_index) {
             assert_eq!(count_at(&place.archive(), Moment::Index(index)).unwrap() % 1000, 0, "{index}");
         }
-        assert_eq!(count_at(&place.archive(), Moment::Index(index)).unwrap(), 3);
+        assert_eq!(count_at(&place.archive(), Moment::Index(index)).unwrap(), 9);
         for count in (index..=last).flat_map(|index| count_at(&place.archive(), Moment::Index(index))) {
-            assert!(count == 3 || count % 1000 == 0, "{count}");
+            assert!(count == 9 || count % 1000 == 0, "{count}");
         }
     }
 }

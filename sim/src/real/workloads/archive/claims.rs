@@ -70,6 +70,12 @@ pub(super) async fn watch(world: Arc<World>, service: Service) {
                     format!("nothing is lost, but {} says {:?}", running.key, status.problem),
                 );
             }
+            if says(&status, "nothing is uploaded") {
+                world.run.fail(
+                    "status",
+                    format!("there is no copy, but {} says {:?}", running.key, status.problem),
+                );
+            }
             claims.extend(status.restorable);
         }
 
@@ -80,7 +86,7 @@ pub(super) async fn watch(world: Arc<World>, service: Service) {
     }
 }
 
-/// A follower names only segments that it has compared with its log. After a snapshot, that takes a new entry.
+/// A follower names only segments that it knows to be its cluster's. After a snapshot from a later term, that takes a new entry.
 pub(super) async fn write_for_followers(world: &World) {
     if let Some(leader) = world.leader() {
         _ = write(world, &leader, 0).await;
