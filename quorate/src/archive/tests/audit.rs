@@ -41,12 +41,12 @@ impl Site {
         self.bucket.objects.lock().unwrap().keys().filter(|name| name.contains(folder)).cloned().collect()
     }
 
-    async fn statuses(&self) -> [Status; 3] {
-        [
-            self.cluster.node(0).status().await,
-            self.cluster.node(1).status().await,
-            self.cluster.node(2).status().await,
-        ]
+    async fn statuses(&self) -> Vec<Status> {
+        let mut statuses = Vec::new();
+        for position in 0..self.nodes {
+            statuses.push(self.cluster.node(position).status().await);
+        }
+        statuses
     }
 
     /// Checks what every node says against the bucket. Returns the number of ranges.
@@ -167,15 +167,9 @@ async fn a_gap_is_repaired_after_the_node_that_found_it_has_stopped() {
 
 #[tokio::test(start_paused = true)]
 async fn a_volume_that_returns_during_a_check_has_lost_nothing() {
-    let mut site = Site::start_with(|archive| archive.interval(INTERVAL)).await;
+    // Only the leader records losses, so no follower's listing may use an outage up.
+    let site = Site::of(1, |archive| archive.interval(INTERVAL)).await;
     site.write_for(1).await;
-
-    // Only the leader records losses. Once the nodes check at different times, it has its turn.
-    let leader = site.cluster.leader().await;
-    for follower in [leader + 1, leader + 2] {
-        site.cluster.restart([follower % 3]).await.unwrap();
-        sleep(SECOND).await;
-    }
 
     let listings =
         [("/full", Extent::All), ("/log", Extent::All), ("/parts", Extent::All), ("/log", Extent::Page)];
@@ -222,7 +216,8 @@ async fn a_segment_of_a_copy_that_arrives_late_is_found() {
 
 #[tokio::test(start_paused = true)]
 async fn a_follower_that_has_caught_up_by_a_snapshot_continues_the_archive() {
-    let archive = Archive::on(Arc::new(Memory::default()), Arc::new(Plaintext));
+    let bucket = Arc::<Memory>::default();
+    let archive = Archive::on(bucket.clone(), Arc::new(Plaintext));
     let shared = archive.clone();
     let start = move |builder: Builder, _| {
         builder.archive(shared.clone()).config(|config| config.snapshots.keep_entries = 0).start(Brittle)
@@ -233,6 +228,10 @@ async fn a_follower_that_has_caught_up_by_a_snapshot_continues_the_archive() {
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     cluster.stop(follower).await;
+
+    // A reset does not make the cluster forget who has written.
+    cluster.node(leader).reset_backups().await.unwrap();
+    sleep(10 * SECOND).await;
     for _ in 0..20 {
         cluster.node(leader).propose(false).await.unwrap();
     }
@@ -240,11 +239,15 @@ async fn a_follower_that_has_caught_up_by_a_snapshot_continues_the_archive() {
     cluster.node(leader).raft().snapshot().await.unwrap();
     let last = cluster.node(leader).raft().progress().borrow().last;
 
+    // No later segment arrives, which the follower could compare with its log.
+    bucket.is_full.store(true, Relaxed);
     cluster.restart([follower]).await.unwrap();
     let node = cluster.node(follower);
     assert!(node.raft().status().await.unwrap().raft.base.index >= last);
     cluster.node(leader).raft().transfer_leadership(Some(node.id())).await.unwrap();
-    sleep(10 * SECOND).await;
+    sleep(30 * SECOND).await;
+    bucket.is_full.store(false, Relaxed);
+    sleep(30 * SECOND).await;
 
     let status = node.status().await;
     assert_eq!((status.problem, status.restorable.len()), (None, 1));

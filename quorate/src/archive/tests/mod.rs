@@ -312,6 +312,7 @@ impl Clock for SlowWork {
 
 struct Site {
     cluster: Cluster<Brittle>,
+    nodes: usize,
     bucket: Arc<Memory>,
     archive: Archive,
     answer_delays: Delays,
@@ -325,13 +326,17 @@ impl Site {
     }
 
     async fn start_with(configure: fn(Archive) -> Archive) -> Self {
+        Self::of(3, configure).await
+    }
+
+    async fn of(nodes: usize, configure: fn(Archive) -> Archive) -> Self {
         let began = (SystemTime::now(), Instant::now());
         let bucket = Arc::<Memory>::default();
         let archive = configure(Archive::on(bucket.clone(), Arc::new(Plaintext)));
         let (answer_delays, work_delays) = (Delays::default(), Delays::default());
 
         let shared = (archive.clone(), answer_delays.clone(), work_delays.clone());
-        let cluster = Cluster::start_with(3, move |builder, position| {
+        let cluster = Cluster::start_with(nodes, move |builder, position| {
             let (archive, answer_delays, work_delays) = shared.clone();
             let builder = builder.archive(archive).hooks(|hooks| {
                 let (network, clock) = (hooks.network.take().unwrap(), hooks.clock.take().unwrap());
@@ -343,9 +348,16 @@ impl Site {
             builder.start(Brittle)
         });
 
-        let site =
-            Self { cluster: cluster.await.unwrap(), bucket, archive, answer_delays, work_delays, began };
-        (0..3).for_each(|position| site.cluster.set_clock(position, site.now()));
+        let site = Self {
+            cluster: cluster.await.unwrap(),
+            nodes,
+            bucket,
+            archive,
+            answer_delays,
+            work_delays,
+            began,
+        };
+        (0..nodes).for_each(|position| site.cluster.set_clock(position, site.now()));
         sleep(10 * SECOND).await;
         site
     }

@@ -81,9 +81,11 @@ async fn an_older_copy_of_the_cluster_does_not_write_to_its_archive() {
 #[tokio::test]
 async fn a_copy_that_was_refused_stays_refused_without_its_log() {
     let place = Place::new();
-    place.counter(place.archive()).await.shutdown().await;
-    copy_dir(&place.path("data"), &place.path("copy"));
+
+    // The original keeps its leader, so the inventory cannot tell its segments from the copy's.
     let node = place.counter(place.archive()).await;
+    until_named(&node).await;
+    copy_dir(&place.path("data"), &place.path("copy"));
     for _ in 0..30 {
         node.propose(1).await.unwrap();
     }
@@ -209,8 +211,6 @@ async fn a_node_without_its_log_knows_its_own_segments() {
     let place = Place::new();
     let node = forgetful(&place, place.archive()).await;
     write(&node, &[1, 1]).await;
-    node.reset_backups().await.unwrap();
-    write(&node, &[1]).await;
     stop_compacted(node).await;
 
     let node = forgetful(&place, place.archive()).await;
