@@ -147,7 +147,7 @@ async fn a_gap_is_repaired_after_the_node_that_found_it_has_stopped() {
     site.write_for(20).await;
     let name = site.names("/log/").swap_remove(50);
     site.bucket.objects.lock().unwrap().remove(&name);
-    site.bucket.refuses_parts.store(true, Relaxed);
+    *site.bucket.refused.lock().unwrap() = Some("/parts/");
 
     site.write_for(20).await;
     for status in site.statuses().await {
@@ -158,7 +158,7 @@ async fn a_gap_is_repaired_after_the_node_that_found_it_has_stopped() {
     }
     assert_eq!(site.names("/full/").len(), 1);
 
-    site.bucket.refuses_parts.store(false, Relaxed);
+    *site.bucket.refused.lock().unwrap() = None;
     site.cluster.restart(0..3).await.unwrap();
     site.write_for(20).await;
     assert_eq!(site.check_claims().await, 2);
@@ -188,6 +188,40 @@ async fn a_volume_that_returns_during_a_check_has_lost_nothing() {
         }
         assert_eq!(site.check_claims().await, 1);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_backup_that_the_log_has_not_reached_replaces_no_other() {
+    let site = Site::of(1, |archive| archive.interval(INTERVAL).retention(14 * SECOND)).await;
+    site.write_for(1).await;
+
+    *site.bucket.refused.lock().unwrap() = Some("/log/");
+    site.write_for(30).await;
+    assert_eq!(site.check_claims().await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_backup_from_an_earlier_term_does_not_begin_the_archive() {
+    let bucket = Arc::new(Memory { is_full: true.into(), ..Memory::default() });
+    let archive = Archive::on(bucket.clone(), Arc::new(Plaintext)).interval(60 * SECOND);
+    let shared = archive.clone();
+    let start = move |builder: Builder, _| builder.archive(shared.clone()).start(Brittle);
+    let cluster = Cluster::start_with(3, start).await.unwrap();
+
+    // The leader gives up its segment, and leads again while it still tries to upload its full backup.
+    let position = cluster.leader().await;
+    let (leader, other) = (cluster.node(position), cluster.node((position + 1) % 3));
+    for (from, to, pause) in [(leader, other, 12 * SECOND), (other, leader, 2 * SECOND)] {
+        from.propose(false).await.unwrap();
+        from.raft().transfer_leadership(Some(to.id())).await.unwrap();
+        sleep(pause).await;
+    }
+    bucket.is_full.store(false, Relaxed);
+    sleep(180 * SECOND).await;
+
+    let named = leader.status().await.restorable;
+    assert_eq!(named.len(), 1);
+    assert!(named[0].first_index >= archive.ranges().unwrap().last().unwrap().first_index, "{named:?}");
 }
 
 #[tokio::test(start_paused = true)]

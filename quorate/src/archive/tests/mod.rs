@@ -58,7 +58,8 @@ impl Outage {
 struct Memory {
     objects: Mutex<BTreeMap<String, Bytes>>,
     is_full: AtomicBool,
-    refuses_parts: AtomicBool,
+    /// Nothing can be stored in this folder.
+    refused: Mutex<Option<&'static str>>,
     outage: Mutex<Outage>,
     /// The pages that have been listed, and the parts that have been read.
     pages: AtomicUsize,
@@ -71,7 +72,7 @@ impl Bucket for Memory {
     }
 
     fn put(&self, name: &str, contents: Bytes, _: u32) -> BoxFuture<Result<(), String>> {
-        if self.is_full.load(Relaxed) || (self.refuses_parts.load(Relaxed) && name.contains("/parts/")) {
+        if self.is_full.load(Relaxed) || self.refused.lock().unwrap().is_some_and(|it| name.contains(it)) {
             return Box::pin(ready(Err("it is full".to_owned())));
         }
         self.objects.lock().unwrap().insert(name.to_owned(), contents);
