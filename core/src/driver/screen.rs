@@ -115,11 +115,7 @@ impl Screen {
 
     /// On a leader, takes the report of a follower that has lost entries, with an index that it lacks. The
     /// follower stops by itself, so this only informs the operator.
-    pub(crate) fn take_regression(
-        &mut self,
-        raft: &Raft,
-        now: Instant,
-    ) -> Option<(StateMismatch, NodeId, Index)> {
+    pub fn take_regression(&mut self, raft: &Raft, now: Instant) -> Option<(StateMismatch, NodeId, Index)> {
         let (peer, missing) = self.regressions.take_due(now)?;
         let why = StateMismatch::Lost { node: peer, witness: raft.id() };
         Some((why, peer, missing))

@@ -23,6 +23,7 @@ pub use control::{
     Controllers, Expelled, Link, NewStore, Options, PeerControl, Peers, SaveMembers, addresses, outcome,
 };
 pub use error::MembershipError;
+#[cfg(feature = "node")]
 pub(crate) use list::host_ports;
 pub use timeline::{Beginning, MARGIN, Timeline};
 pub use wire::{
