@@ -83,9 +83,8 @@ impl Uploader {
             return Vec::new();
         }
 
-        let end = if state.own.index < state.end.index { state.own } else { state.end };
-        let index = end.index.max(inventory.newest().unwrap_or_default());
-        inventory.ranges(self.cluster, Position { index, ..end })
+        let index = state.end.index.max(inventory.newest().unwrap_or_default());
+        inventory.ranges(self.cluster, Position { index, ..state.end })
     }
 
     /// Records the outcome of a job. Only a change is logged, because it may fail every second for days.

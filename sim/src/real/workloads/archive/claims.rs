@@ -14,7 +14,6 @@ use quorate::{
 use super::{
     bucket::Service,
     notes::{InMemory, OnTables},
-    write,
 };
 use crate::real::{
     env::{lock, sleep},
@@ -86,18 +85,9 @@ pub(super) async fn watch(world: Arc<World>, service: Service) {
     }
 }
 
-/// A follower names only segments that it knows to be its cluster's. After a snapshot from a later term, that takes a new entry.
-pub(super) async fn write_for_followers(world: &World) {
-    if let Some(leader) = world.leader() {
-        _ = write(world, &leader, 0).await;
-    }
-}
-
 /// Waits until all nodes name only what can be restored, up to the index `last`. Returns what one of them names.
 pub(super) async fn until_settled(world: &World, service: &Service, last: u64) -> Vec<Range> {
     loop {
-        let is_current = |ranges: &Vec<Range>| ranges.last().is_some_and(|range| range.last_index >= last);
-        let mut is_leader_current = false;
         let mut statuses = Vec::new();
         for running in world.running() {
             let Some(status) = status(world, &running).await else { continue };
@@ -109,13 +99,10 @@ pub(super) async fn until_settled(world: &World, service: &Service, last: u64) -
             {
                 _ = reset(world, &running).await;
             }
-            is_leader_current |= status.archive_lag.is_some() && is_current(&status.restorable);
             statuses.push(status.restorable);
         }
 
-        if is_leader_current && !statuses.iter().all(is_current) {
-            write_for_followers(world).await;
-        }
+        let is_current = |ranges: &Vec<Range>| ranges.last().is_some_and(|range| range.last_index >= last);
         if statuses.iter().all(is_current)
             && unfounded(&statuses.concat(), &service.sound_copy()).is_none()
             && let Some(ranges) = statuses.pop()

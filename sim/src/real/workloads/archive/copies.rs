@@ -11,7 +11,7 @@ use quorate::{Problem, Status, archive::Range, history::Moment};
 use super::{
     Auditor, Facts,
     bucket::Service,
-    claims::{PAUSE, status, unfounded, write_for_followers},
+    claims::{PAUSE, status, unfounded},
     deploy,
     quirks::Quirks,
     start_clients,
@@ -193,12 +193,6 @@ impl Cluster {
             status.restorable.last().is_some_and(|range| range.last_index >= last)
                 && unfounded(&status.restorable, &service.copy()).is_none()
         };
-
-        if !statuses.iter().all(is_current)
-            && statuses.iter().any(|it| it.archive_lag.is_some() && is_current(it))
-        {
-            write_for_followers(&self.world).await;
-        }
 
         let is_settled = has_stopped || statuses.iter().all(is_current);
         statuses.pop().filter(|_| is_settled).map(|status| status.restorable)
