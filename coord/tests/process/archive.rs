@@ -210,6 +210,18 @@ async fn nothing_is_restored_unless_it_is_exactly_the_moment() {
     fs::write(&segment, &intact[1..]).unwrap();
     refused(&[], 1, &format!("{} is damaged", segment.display()));
     assert_exit(&archive.run("archive check"), 1, "is damaged");
+    assert_exit(&archive.run("archive check"), 1, "reset-backups");
+    assert_exit(&archive.run("archive log"), 1, "is damaged");
+
+    // The command that a restore prints must run as it stands.
+    let data = archive.root.path().join("two words");
+    let restore = ok(archive
+        .command(&format!("restore --until-index {oldest}"))
+        .arg("--data")
+        .arg(&data)
+        .output()
+        .unwrap());
+    assert!(restore.contains(&format!("serve --data '{}'\n", data.display())), "{restore}");
 
     // A list of the writes must not look complete either.
     fs::remove_file(archive.segments().iter().nth_back(1).unwrap()).unwrap();

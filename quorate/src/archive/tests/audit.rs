@@ -290,6 +290,32 @@ async fn a_follower_that_has_caught_up_by_a_snapshot_continues_the_archive() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_sole_node_without_its_log_continues_the_archive() {
+    let bucket = Arc::<Memory>::default();
+    let archive = Archive::on(bucket.clone(), Arc::new(Plaintext));
+    let shared = archive.clone();
+    let start = move |builder: Builder, _| {
+        builder.archive(shared.clone()).config(|config| config.snapshots.keep_entries = 0).start(Brittle)
+    };
+    let mut cluster = Cluster::start_with(1, start).await.unwrap();
+    sleep(10 * SECOND).await;
+    cluster.node(0).propose(false).await.unwrap();
+    sleep(60 * SECOND).await;
+
+    // No later segment arrives, which the next start could compare with its log.
+    bucket.is_full.store(true, Relaxed);
+    cluster.node(0).raft().snapshot().await.unwrap();
+    cluster.stop(0).await;
+    bucket.is_full.store(false, Relaxed);
+
+    cluster.restart([0]).await.unwrap();
+    sleep(30 * SECOND).await;
+    let status = cluster.node(0).status().await;
+    assert_eq!((status.problem, status.restorable.len()), (None, 1));
+    archive.verify().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn followers_soon_report_a_directory_that_is_not_shared() {
     let start = |builder: Builder, _| {
         builder.archive(Archive::on(Arc::new(Memory::default()), Arc::new(Plaintext))).start(Brittle)
