@@ -2,7 +2,11 @@
 
 use std::{fs, time::Duration};
 
-use quorate::{Builder, testing::Cluster};
+use quorate::{
+    Builder,
+    history::{History, Moment},
+    testing::Cluster,
+};
 use quorate_example_sqlite::{Bank, Deposit};
 
 #[tokio::test(start_paused = true)]
@@ -35,4 +39,32 @@ async fn each_deposit_counts_once_across_restarts_and_lost_databases() {
         assert_eq!(node.read(|bank| bank.balance("ada")).await.unwrap().unwrap(), Some(total));
         assert_eq!(node.raft().snapshot_counts().received > 0, round >= 3, "round {round}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_directory_and_a_backup_are_replayed() {
+    let start = |builder: Builder, _| builder.start_engine(Bank::open);
+    let mut cluster = Cluster::start_with(3, start).await.unwrap();
+    let follower = (cluster.leader().await + 1) % 3;
+    let (node, dir) = (cluster.node(follower).clone(), cluster.dir(follower));
+    let backup = dir.with_extension("backup");
+
+    node.propose(Deposit("ada".into(), 1)).await.unwrap();
+    node.backup(&backup).await.unwrap();
+    for amount in [10, -100, 5] {
+        node.propose(Deposit("ada".into(), amount)).await.unwrap();
+    }
+    drop(node);
+    cluster.stop(follower).await;
+
+    let replay = History::open(&backup).unwrap().replay_engine(Bank::open).unwrap();
+    assert_eq!(replay.read(|bank| bank.balance("ada")).unwrap().unwrap(), Some(1));
+
+    let mut replay = History::open(&dir).unwrap().replay_engine(Bank::open).unwrap();
+    let mut steps = Vec::new();
+    let shown = replay.run_until(Moment::End, |step| {
+        steps.push((*step.reply.unwrap(), step.state.balance("ada").unwrap()));
+    });
+    assert_eq!(shown.unwrap(), 4);
+    assert_eq!(steps, [(Some(1), Some(1)), (Some(11), Some(11)), (None, Some(11)), (Some(16), Some(16))]);
 }
